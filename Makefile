@@ -73,7 +73,7 @@ test-all: $(STAMP) ## Run all tests except the slow ones; SUITE=extended leaves 
 overload: $(STAMP) ## Overload real clusters in twelve ways, one at a time, because each takes the whole machine
 	@$(BIN)/python -m pytest tests/integration/test_bench_overload.py
 
-upgrade: $(STAMP) ## Upgrade from the two newest releases and downgrade again, and open the data of all releases
+upgrade: $(STAMP) ## Upgrade from the last release and downgrade again, and open the data of all releases
 	@$(BIN)/python -m pytest tests/integration/test_rolling_upgrade.py tests/integration/test_released_archives.py
 
 life: $(STAMP) ## Grow, renew, repair and upgrade a cluster by the manual, in network namespaces; needs root

@@ -117,77 +117,77 @@ class TopicSettings(_WithDepth):
         "are not limited in number. 0 uses the default, 10,000.",
     )  # fmt: skip
     max_depth_records: int = setting(
-        0, COUNT, since=2, api="depth.max_records", log="depth.max_records",
+        0, COUNT, api="depth.max_records", log="depth.max_records",
         help="Maximum backlog of the slowest consumer group or queue in each partition, in records. 0 means no limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
-        0, BYTES, since=2, api="depth.max_bytes", log="depth.max_bytes",
+        0, BYTES, api="depth.max_bytes", log="depth.max_bytes",
         help="Maximum backlog of the slowest consumer group or queue in each partition, in compressed bytes. 0 means "
         "no limit.",
     )  # fmt: skip
     max_depth_age_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=2, api="depth.max_age", log="depth.max_age_ms",
+        0, MILLISECONDS, high=AGE_MAX_MS, api="depth.max_age", log="depth.max_age_ms",
         help="Maximum age of the oldest record in the backlog of the slowest consumer group or queue. 0 means no "
         "limit.",
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
-        "reject", CHOICE, choices=_OVERFLOWS, since=2, api="depth.overflow", log="depth.overflow",
+        "reject", CHOICE, choices=_OVERFLOWS, api="depth.overflow", log="depth.overflow",
         help="What happens when a backlog limit is reached: producers are rejected or wait, or records are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
-        10, COUNT, low=2, high=_SAMPLE_MAX, since=2, zero_is_default=True,
+        10, COUNT, low=2, high=_SAMPLE_MAX, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
         help="With `overflow=sample`, only one in this many batches is accepted while a backlog limit is reached.",
     )  # fmt: skip
     kafka_settings: str = setting(
-        "", TEXT, high=4_096, since=9,
+        "", TEXT, high=4_096,
         help="Stores the [Kafka topic configs](kafka.md#settings-of-topics) that have no raftmq equivalent.",
     )  # fmt: skip
     cleanup_policy: CleanupPolicy = setting(
-        "delete", CHOICE, choices=("delete", "compact", "compact_delete"), since=10,
+        "delete", CHOICE, choices=("delete", "compact", "compact_delete"),
         help="`delete`: remove old records by `retention_ms` and `retention_bytes`. `compact`: keep the latest "
         "record per key forever. `compact_delete`: compact, and also apply retention.",
     )  # fmt: skip
     delete_retention_ms: int = setting(
-        86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
+        86_400_000, MILLISECONDS, high=AGE_MAX_MS,
         help="With `compact`: the minimum time that a tombstone stays readable. Compaction never removes "
         "tombstones from a topic whose partition count has been increased.",
     )  # fmt: skip
     min_compaction_lag_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=10,
+        0, MILLISECONDS, high=AGE_MAX_MS,
         help="With `compact`: the minimum time before a record can be compacted away.",
     )  # fmt: skip
     max_compaction_lag_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=10,
+        0, MILLISECONDS, high=AGE_MAX_MS,
         help="With `compact`: the maximum time before a superseded record is removed. 0 means no limit.",
     )  # fmt: skip
     min_dirty_percent: int = setting(
-        50, COUNT, high=100, since=10,
+        50, COUNT, high=100,
         help="With `compact`: the percentage of a partition that must be uncompacted to start a compaction.",
     )  # fmt: skip
     amqp_settings: str = setting(
-        "", TEXT, high=8_192, since=11,
+        "", TEXT, high=8_192,
         help="Stores the AMQP queue arguments that have no raftmq equivalent.",
     )  # fmt: skip
     unused_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=11,
+        0, MILLISECONDS, high=AGE_MAX_MS,
         help="Delete the topic and its records once it has had no consumers for this long. 0 never deletes it.",
     )  # fmt: skip
     sqs_settings: str = setting(
-        "", TEXT, high=65_536, since=12,
+        "", TEXT, high=65_536,
         help="Stores the [SQS queue attributes](sqs.md) that have no raftmq equivalent.",
     )  # fmt: skip
     tiered: bool = setting(
-        False, BOOL, since=14,
+        False, BOOL,
         help="Move old records to the cluster's object store. Excludes compaction.",
     )  # fmt: skip
     local_retention_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=14,
+        0, MILLISECONDS, high=AGE_MAX_MS,
         help="With `tiered`: records older than this leave the disks. 0 means one day, or no limit if "
         "`local_retention_bytes` is set.",
     )  # fmt: skip
     local_retention_bytes: int = setting(
-        0, BYTES, since=14, help="With `tiered`: size to keep on the disks per partition. 0 means no limit."
+        0, BYTES, help="With `tiered`: size to keep on the disks per partition. 0 means no limit."
     )
     keeps_unfinished: bool = setting(
         False, BOOL, since=17,
@@ -224,161 +224,158 @@ class QueueSettings(_WithDepth):
     """The settings of a work queue (queue group)."""
 
     start: Literal["earliest", "latest"] = setting(
-        "earliest", CHOICE, choices=("earliest", "latest"), since=2,
+        "earliest", CHOICE, choices=("earliest", "latest"),
         help="Where a new queue group starts reading. With `latest`, it gets the records that arrive after it was "
         "created.",
     )  # fmt: skip
     ordered_by_key: bool = setting(
-        False, BOOL, choices=("none", "key"), since=2, alterable=False, api="ordering", log="ordering",
+        False, BOOL, choices=("none", "key"), alterable=False, api="ordering", log="ordering",
         help="Deliver a message only when all earlier messages with its key are acknowledged or dead-lettered. Cannot "
         "be altered.",
     )  # fmt: skip
     lease_ms: int = setting(
-        30_000, MILLISECONDS, low=LEASE_MS_MIN, high=LEASE_MS_MAX, since=2,
+        30_000, MILLISECONDS, low=LEASE_MS_MIN, high=LEASE_MS_MAX,
         help="The visibility timeout: how long a consumer has to acknowledge a message before it is redelivered, "
         "unless it extends the lease.",
     )  # fmt: skip
     attempts_max: int = setting(
-        25, COUNT, high=10_000, since=2,
+        25, COUNT, high=10_000,
         help="Number of failed attempts after which a message is dead-lettered or dropped. With the default backoff, "
         "25 attempts take about two and a half hours. 0 means no limit.",
     )  # fmt: skip
     backoff_first_ms: int = setting(
-        1_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.first",
+        1_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, api="backoff.first",
         help="Delay before the retry that follows the first reported failure. An expired lease is retried without "
         "delay.",
     )  # fmt: skip
     backoff_factor_percent: int = setting(
-        200, COUNT, low=100, high=10_000, since=2, api="backoff.factor_percent",
+        200, COUNT, low=100, high=10_000, api="backoff.factor_percent",
         help="Multiplier, in percent, applied to the retry delay after each further failure. 200 doubles it.",
     )  # fmt: skip
     backoff_max_ms: int = setting(
-        600_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2, api="backoff.max",
+        600_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, api="backoff.max",
         help="Maximum retry delay. It must be at least `backoff_first_ms`.",
     )  # fmt: skip
     backoff_jitter_percent: int = setting(
-        20, COUNT, high=100, since=2, api="backoff.jitter_percent", help="Percentage of the retry delay that is random."
+        20, COUNT, high=100, api="backoff.jitter_percent", help="Percentage of the retry delay that is random."
     )
     at_end: Literal["park", "drop"] = setting(
-        "park", CHOICE, choices=("park", "drop"), since=2,
+        "park", CHOICE, choices=("park", "drop"),
         help="What happens after the last attempt: `park` keeps the message as a dead letter, and `drop` removes it.",
     )  # fmt: skip
     drain_per_s: int = setting(
-        0, COUNT, high=10_000_000, since=2,
+        0, COUNT, high=10_000_000,
         help="Maximum number of messages delivered per second, divided evenly among the partitions. 0 means no limit.",
     )  # fmt: skip
     fair_by: str = setting(
-        "", TEXT, since=2, alterable=False,
+        "", TEXT, alterable=False,
         help="Enables fair queuing: deliveries are shared evenly among the distinct message keys (`key`) or values of "
         "a header (`header:NAME`), such as tenant ids. Cannot be altered.",
     )  # fmt: skip
     retention: Literal["log", "delete_on_ack", "all_groups"] = setting(
-        "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"), since=2,
+        "log", CHOICE, choices=("log", "delete_on_ack", "all_groups"),
         help="When messages are deleted from the topic. `log`: by the topic's retention. `delete_on_ack`: once all "
         "queue groups have finished them, and the consumer groups with members have read them. `all_groups`: once the "
         "consumer groups without members have read them too.",
     )  # fmt: skip
     processed_keys_max: int = setting(
-        10_000, COUNT, low=1, high=_KEYS_MAX, since=2,
+        10_000, COUNT, low=1, high=_KEYS_MAX,
         help="Number of processed keys that each partition remembers beyond the topic's `message_id_window_ms`. Within "
         "that time, it remembers all.",
     )  # fmt: skip
     breaker_failures: int = setting(
-        0, COUNT, high=_KEYS_MAX, since=2,
+        0, COUNT, high=_KEYS_MAX,
         help="Number of consecutive failures that open a partition's circuit breaker. It pauses, then delivers one "
         "message at a time until one is acknowledged. Explicitly dead-lettering a message is not a failure. 0 "
         "disables the breaker.",
     )  # fmt: skip
     breaker_pause_ms: int = setting(
-        30_000, MILLISECONDS, low=1, high=DELAY_MS_MAX, since=2,
+        30_000, MILLISECONDS, low=1, high=DELAY_MS_MAX,
         help="How long an open circuit breaker pauses deliveries.",
     )  # fmt: skip
     paused: bool = setting(
-        False, BOOL, since=2, help="Stop all deliveries. Python consumers wait until the queue group is resumed."
+        False, BOOL, help="Stop all deliveries. Python consumers wait until the queue group is resumed."
     )
     expiry_is_failure: bool = setting(
-        True, BOOL, since=2, api="expiry_is_no_failure", negated=True,
+        True, BOOL, api="expiry_is_no_failure", negated=True,
         help="Whether an expired lease counts as a failed attempt.",
     )  # fmt: skip
     redrives_max: int = setting(
-        10, COUNT, low=1, high=255, since=2, help="Maximum number of times that one message can be redriven."
+        10, COUNT, low=1, high=255, help="Maximum number of times that one message can be redriven."
     )
     dead_letter_topic: str = setting(
-        "", TEXT, since=2,
+        "", TEXT,
         help="The topic to which dead letters are copied. A copy that would be too large gets fewer dead-letter "
         "headers.",
     )  # fmt: skip
     dead_letter_remove: bool = setting(
-        False, BOOL, since=2,
+        False, BOOL,
         help="Remove dead letters, including earlier ones, from this queue group once they have been copied to the "
         "dead-letter destination.",
     )  # fmt: skip
     max_depth_records: int = setting(
-        0, COUNT, since=5, api="depth.max_records", log="depth.max_records",
+        0, COUNT, api="depth.max_records", log="depth.max_records",
         help="Maximum backlog in each partition, in messages. Delayed messages and dead letters do not count. 0 means "
         "no limit.",
     )  # fmt: skip
     max_depth_bytes: int = setting(
-        0, BYTES, since=5, api="depth.max_bytes", log="depth.max_bytes",
+        0, BYTES, api="depth.max_bytes", log="depth.max_bytes",
         help="Maximum backlog in each partition, in bytes. 0 means no limit.",
     )  # fmt: skip
     max_depth_age_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=5, api="depth.max_age", log="depth.max_age_ms",
+        0, MILLISECONDS, high=AGE_MAX_MS, api="depth.max_age", log="depth.max_age_ms",
         help="Maximum age of the oldest message in the backlog. 0 means no limit.",
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
-        "reject", CHOICE, choices=_OVERFLOWS, since=5, api="depth.overflow", log="depth.overflow",
+        "reject", CHOICE, choices=_OVERFLOWS, api="depth.overflow", log="depth.overflow",
         help="What happens when a backlog limit is reached: producers are rejected or wait, or this queue group's "
         "messages are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
-        10, COUNT, low=2, high=_SAMPLE_MAX, since=5, zero_is_default=True,
+        10, COUNT, low=2, high=_SAMPLE_MAX, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
         help="With `overflow=sample`, only one in this many messages is kept while a backlog limit is reached.",
     )  # fmt: skip
-    depth_counts_leased: bool = setting(
-        True, BOOL, since=11, help="Whether messages in flight count towards the backlog limits."
-    )
+    depth_counts_leased: bool = setting(True, BOOL, help="Whether messages in flight count towards the backlog limits.")
     at_overflow: Literal["drop", "park"] = setting(
-        "drop", CHOICE, choices=("drop", "park"), since=11,
+        "drop", CHOICE, choices=("drop", "park"),
         help="What happens to messages that a backlog limit removes: `park` keeps them as dead letters.",
     )  # fmt: skip
     message_ttl_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, since=11,
+        0, MILLISECONDS, high=AGE_MAX_MS,
         help="Messages expire this long after they were appended or, if they are delayed, became due. A message's own "
         "`expires_at` applies if it is earlier. 0 means no limit.",
     )  # fmt: skip
     at_expiry: Literal["drop", "park"] = setting(
-        "drop", CHOICE, choices=("drop", "park"), since=11,
+        "drop", CHOICE, choices=("drop", "park"),
         help="What happens to an expired message: `park` makes it a dead letter as soon as it expires.",
     )  # fmt: skip
     deliveries_max: int = setting(
-        0, COUNT, high=_KEYS_MAX, since=11,
+        0, COUNT, high=_KEYS_MAX,
         help="Number of deliveries, whether failed or released, after which a message is dead-lettered or dropped. 0 "
         "means no limit.",
     )  # fmt: skip
     dead_letter_exchange: str = setting(
-        "", TEXT, high=255, since=11,
+        "", TEXT, high=255,
         help="The exchange to which dead letters are published, instead of a topic. It need not exist yet.",
     )  # fmt: skip
     dead_letter_routing_key: str = setting(
-        "", TEXT, high=255, since=11,
+        "", TEXT, high=255,
         help="The routing key for the dead-letter exchange. By default, each message's header `raftmq-routing-key` is "
         "used.",
     )  # fmt: skip
     priority_turns: int = setting(
-        0, COUNT, high=_KEYS_MAX, since=11,
+        0, COUNT, high=_KEYS_MAX,
         help="One in this many deliveries takes the oldest ready message regardless of priority. 0 means strict "
         "priority.",
     )  # fmt: skip
     single_active_worker: bool = setting(
         False,
         BOOL,
-        since=11,
         help="Deliver messages to only one consumer, while the others stand by. The topic must have one partition.",
     )
     late_acks: bool = setting(
-        False, BOOL, since=11,
+        False, BOOL,
         help="Accept an acknowledgement after its lease has ended, unless the message is leased to another consumer "
         "by then.",
     )  # fmt: skip
@@ -386,27 +383,23 @@ class QueueSettings(_WithDepth):
         0,
         MILLISECONDS,
         high=DELAY_MS_MAX,
-        since=13,
         help="A message without its own delivery time is due this long after it was appended.",
     )
     depth_values_only: bool = setting(
         False,
         BOOL,
-        since=13,
         help="Whether `max_depth_bytes` counts only the uncompressed values of messages, instead of their size in the "
         "log.",
     )
     early_key_retries: bool = setting(
         False,
         BOOL,
-        since=13,
         help="Whether a key's oldest unacknowledged message can be redelivered while later messages with that key are "
         "still in flight.",
     )
     dead_letter_on_receive: bool = setting(
         False,
         BOOL,
-        since=13,
         help="Whether `deliveries_max` is enforced when a message would be delivered again, instead of when it "
         "is returned to the queue.",
     )
@@ -414,12 +407,11 @@ class QueueSettings(_WithDepth):
         60_000,
         MILLISECONDS,
         high=AGE_MAX_MS,
-        since=15,
         help="The longest time that messages may wait, or stay in flight, before the queue is reported as stuck. 0 "
         "turns that alert off.",
     )
     kind: Literal["queue", "share"] = setting(
-        "queue", CHOICE, choices=("queue", "share"), since=16,
+        "queue", CHOICE, choices=("queue", "share"),
         help="A `queue` makes its topic keep what it has yet to process. A `share` group only reads, as a consumer "
         "group does: compaction and deletion do not wait for it, and policies do not apply to it.",
     )  # fmt: skip

@@ -101,8 +101,8 @@ class Verdict:
             yield "Whatever changed in the source after the last report is not listed here, and may be missing too."
         if not has_comparison(topics):
             yield (
-                "No comparison is known for some topics, because the mirror has not reported one, or it or this "
-                "cluster is of an earlier release. Check exchanges, bindings and policies yourself."
+                "No comparison is known for some topics, because the mirror has not reported one. "
+                "Check exchanges, bindings and policies yourself."
             )
         elif is_confirmed and not self.differences:
             until = " up to the start of this check" if self.is_source_live else ""

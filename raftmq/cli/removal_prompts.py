@@ -12,7 +12,7 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import Target, confirm, run
 from raftmq.client import Client
 from raftmq.client.admin.plans import Plan
-from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.errors import RaftmqError
 
 
 def look_up[T](target: Target, question: Callable[[Client], Awaitable[T]]) -> T:
@@ -57,15 +57,10 @@ def confirm_if_counted(
 
 
 def confirm_if_removes(target: Target, make_plan: Callable[[Client], Awaitable[Plan | None]]) -> None:
-    """Ask if a change of settings deletes existing records, or if that cannot be ruled out."""
+    """Ask if a change of settings deletes existing records."""
 
     async def describe(client: Client) -> list[str]:
-        try:
-            plan = await make_plan(client)
-        except InvalidArgument as error:
-            if error.field != "change":
-                raise
-            return ["the node runs an earlier release, which cannot count what this change deletes"]
+        plan = await make_plan(client)
         return list(plan.details) if plan is not None and plan.loses_data and plan.removed_records != 0 else []
 
     if lines := look_up(target, describe):

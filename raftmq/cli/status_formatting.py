@@ -41,7 +41,7 @@ def render(snapshot: ClusterSnapshot, *, by_process: bool = False) -> Renderable
     health_lines = [str(state)] if state.level is Level.HEALTHY else [f"{state.level.value}: {state.reasons[0]}"]
     health_lines += () if state.level is Level.HEALTHY else [f"  - {reason}" for reason in state.reasons[1:]]
     parts: list[RenderableType] = [Text("\n".join(health_lines), style=colour)]
-    if cluster.version is not None and (line := version_line(cluster.version, cluster.nodes)):
+    if line := version_line(cluster.version, cluster.nodes):
         parts.append(Text(line))
     parts += [Text(line) for line in warnings(snapshot)]
     if move := progress(snapshot.node_views):

@@ -69,7 +69,8 @@ class Setting:
     """The allowed words, in the order of their numbers in the log, which begin with 1. For a BOOL that is an
     enumeration in the API and the log: the words for False and True."""
     since: int = 1
-    """The lowest cluster version in which a leader may write a value other than the default to the log."""
+    """The lowest cluster version in which a leader may write a value other than the default to the log. Only a
+    setting that is newer than the minimum version needs it."""
     alterable: bool = True
     zero_is_default: bool = False
     """Whether 0 stands for `default` or, if `default` is also 0, for the cluster's default."""

@@ -47,8 +47,6 @@ _CALL_FROM_ANOTHER_CLUSTER = "is not in the cluster that the request names"
 PARTITIONS_NAMED = 3
 REDUNDANT = 3
 """The fewest members of a Raft group that tolerates a failure."""
-CHOSEN_REPLICAS_VERSION = 16
-"""A copy of ``metadata.image.REPLICATION_FACTORS``, which clients cannot import."""
 EXPIRES_SOON = timedelta(days=14)
 CLOCKS_APART_MS = 60_000
 """Clocks that differ by more are reported. Nodes respond within seconds of each other, and synchronized clocks differ
@@ -144,7 +142,7 @@ class ClusterSnapshot:
 
     @property
     def node_views(self) -> Mapping[int, NodeView]:
-        """Each node's report on its own local state, by node id. Nodes that are too old to send one are omitted."""
+        """Each node's report on its own local state, by node id."""
         answers = {} if self.survey is None else self.survey.views
         return {node: answer.view for node, answer in answers.items() if answer.view is not None}
 
@@ -203,14 +201,10 @@ class ClusterSnapshot:
 def unready_reasons(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
     """Return the reasons why a node is not ready, as its process reports them.
 
-    A node whose release is too old for such a report is judged by its boot count. If the cluster knows only an older
-    boot count, it has not admitted the node since its last start.
+    A process also counts as unready if the cluster knows only an older boot count, and so has not admitted it yet.
     """
     if not process.unready and process.boot_count > node.boot_count:
-        return (
-            "it has not been admitted to the cluster since it started, perhaps because its release is too old: see "
-            "its log",
-        )
+        return ("it has not been admitted to the cluster since it started: see its log",)
     return process.unready
 
 
@@ -457,8 +451,6 @@ def _single_points_of_failure(snapshot: ClusterSnapshot) -> Iterator[str]:
         return
     if 0 < (voters := sum(node.controller_voter for node in cluster.nodes)) < REDUNDANT:
         yield f"one failure can stop the controller, which has {count(voters, 'voter')} until more nodes have caught up"
-    if cluster.version is None or cluster.version.version < CHOSEN_REPLICAS_VERSION:
-        return
     fragile = [topic for topic in cluster.topics if topic.replication_factor < REDUNDANT]
     if named := [f"{topic.name} ({format_replica_count(topic)})" for topic in fragile if not topic.has_chosen_replicas]:
         yield (

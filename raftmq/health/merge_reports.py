@@ -118,10 +118,7 @@ def _choose_leader_claim(
 
 
 def _hears_from(description: ClusterDescription, node: int) -> bool:
-    """Return whether the cluster description `description` shows that its sender receives messages from `node`.
-
-    This is assumed if the sender's release is too old to report its connections.
-    """
+    """Return whether the cluster description `description` shows that its sender receives messages from `node`."""
     return description.view is None or any(link.node_id == node and link.heard for link in description.view.links)
 
 

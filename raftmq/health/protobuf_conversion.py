@@ -57,8 +57,8 @@ def cluster(wire: cluster_pb2.DescribeClusterResponse) -> ClusterDescription:
         controller=wire.controller_node_id or None,
         controller_epoch=wire.controller_epoch,
         topics=tuple(topic(t) for t in wire.topics),
-        version=cluster_version(wire.version) if wire.HasField("version") else None,
-        view=_view(wire.header.node_id, wire.view) if wire.HasField("view") else None,
+        version=cluster_version(wire.version),
+        view=_view(wire.header.node_id, wire.view),
         removed=tuple(wire.removed_node_ids),
     )
 

@@ -74,9 +74,9 @@ class ClusterNodeDescription:
     leaving: bool = False
     """The node is drained, or being drained."""
     max_cluster_version: int = 0
-    """The newest cluster version that the node supports, or 0 if the responding node is too old to report it."""
+    """The newest cluster version that the node supports."""
     software_version: str = ""
-    """The raftmq version that the node itself reports, or "" if it was not queried or is too old to report it."""
+    """The raftmq version that the node itself reports, or "" if it was not queried."""
 
 
 @frozen
@@ -174,7 +174,7 @@ class OperationDescription:
     ended_ms: int | None
     """The end time in milliseconds since the Unix epoch, or None if the operation has not ended."""
     plan: OperationPlan | None = None
-    """What the operation would do. None if this was not a dry run, or if the cluster is too old to report it."""
+    """What the operation would do. None if this was not a dry run."""
     replication_factor: int = 0
     """The new replication factor of `topic`, or 0 for any other kind of operation."""
 
@@ -267,9 +267,7 @@ class NodeView:
     restraints: tuple[Restraint, ...] = ()
     """The throttles in partitions that the node leads."""
     open: bool = False
-    """Whether any client that reaches the client port may read and change everything. It is also False if the node is
-    too old to report it.
-    """
+    """Whether any client that reaches the client port may read and change everything."""
     certificate_expires: datetime | None = None
     """When the node's certificate expires, or None if the node does not use TLS."""
     accepts_both: bool = False
@@ -287,7 +285,7 @@ class NodeView:
     slow_sync_ms: int = 0
     """How long an fsync takes while the node's disk is slow, or 0 if the disk keeps up."""
     time_ms: int = 0
-    """The node's clock when it responded, in milliseconds since the Unix epoch, or 0 if it is too old to report it."""
+    """The node's clock when it responded, in milliseconds since the Unix epoch."""
     damage: tuple[str, ...] = ()
     """The damage on the node's disk that it could not repair, as one sentence for each problem."""
     saturation: Saturation | None = None
@@ -309,10 +307,9 @@ class ClusterDescription:
     """The node id of the controller's leader, or None if no leader is known."""
     controller_epoch: int
     topics: tuple[TopicDescription, ...]
-    version: ClusterVersion | None = None
-    """The cluster version, or None if the responding node is too old to report it."""
+    version: ClusterVersion
     view: NodeView | None = None
-    """The responding node's report on its own state, or None if it is too old to provide one."""
+    """The responding node's report on its own state, or None if the description is merged from those of all nodes."""
     removed: tuple[int, ...] = ()
     """Nodes that an operator has removed and not added again."""
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.virtual_hosts import local_name, name_in_same_vhost, prefix_of
 from raftmq.core.metadata.cross_protocol_queues import AMQP, DELAYED_MESSAGES
-from raftmq.errors import NotFound, PermissionDenied, RaftmqError, Unimplemented, UnknownBinding
+from raftmq.errors import NotFound, PermissionDenied, RaftmqError, UnknownBinding
 from raftmq.mirror import state_catalog
 from raftmq.mirror.access_comparison import compare_access
 from raftmq.mirror.connection import MirrorConnection
@@ -83,10 +83,7 @@ class DefinitionSync:
             except RaftmqError as error:
                 if is_transient(error):
                     raise
-                if isinstance(error, Unimplemented) and definition.kind not in state_catalog.OPTIONAL:
-                    snapshot.items[definition.kind] = {}  # its release cannot have any
-                else:
-                    snapshot.errors[definition.kind] = error.message
+                snapshot.errors[definition.kind] = error.message
         if Resource.EXCHANGE in snapshot.hidden:
             snapshot.errors.update(dict.fromkeys(_ROUTING, f"user {user} may not describe all exchanges"))
         return snapshot

@@ -13,7 +13,7 @@ from contextlib import suppress
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata.policy_definitions import CLASSIC
-from raftmq.errors import NotFound, PreconditionFailed, Unimplemented
+from raftmq.errors import NotFound, PreconditionFailed
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.findings import Kind
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
@@ -168,8 +168,6 @@ class Users(DefinitionKind[access_pb2.User]):
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, access_pb2.User]:
         request = access_pb2.ListUsersRequest(include_verifiers=True)
         listed = await cluster.read(rpc_methods.LIST_USERS, request)
-        if listed.users and not listed.has_verifiers:
-            raise Unimplemented("the cluster is too old to export passwords: upgrade all of its nodes")
         for user in listed.users:
             user.verifiers.sort(key=lambda verifier: verifier.mechanism)
         return {user.name: user for user in listed.users if user.verifiers}
@@ -207,8 +205,6 @@ class AccessKeys(DefinitionKind[access_pb2.AccessKey]):
     async def export(self, cluster: MirrorConnection) -> dict[Hashable, access_pb2.AccessKey]:
         listed = await cluster.read(rpc_methods.LIST_ACCESS_KEYS, access_pb2.ListAccessKeysRequest())
         for key in listed.keys:
-            if not key.seed_fingerprint:
-                raise Unimplemented("the cluster is too old to export access keys: upgrade all of its nodes")
             key.seed = min(key.seed, 1)
         return {key.key_id: key for key in listed.keys}
 

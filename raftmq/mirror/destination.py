@@ -14,11 +14,9 @@ from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES, Append
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.positions import OffsetRange
-from raftmq.mirror.source import MirrorError, SourceTopic
+from raftmq.mirror.source import SourceTopic
 from raftmq.settings import TOPIC_SETTINGS
-from raftmq.v1 import admin_pb2, broker_pb2, mirrors_pb2, types_pb2
-
-MIRRORS_API_LEVEL = 14
+from raftmq.v1 import admin_pb2, mirrors_pb2, types_pb2
 
 
 class LastRecord(NamedTuple):
@@ -31,10 +29,6 @@ class Destination(MirrorConnection):
     """Creates, fills and promotes mirrored topics. Writes name the topic's id, so none reaches a recreated topic."""
 
     async def create(self, source: SourceTopic, replication_factor: int) -> None:
-        """Create a mirrored topic. Raises MirrorError if the node is so old that it would create a writable one."""
-        info = await self.read(rpc_methods.GET_SERVER_INFO, broker_pb2.GetServerInfoRequest())
-        if info.api_level < MIRRORS_API_LEVEL:
-            raise MirrorError("the destination cluster does not support mirrored topics", "upgrade all of its nodes")
         request = admin_pb2.CreateTopicRequest(
             name=source.name,
             partitions=source.partitions - source.added_partitions,

@@ -133,7 +133,7 @@ def findings_of(topics: Sequence[TopicStatus], patterns: Sequence[str] = ("*",))
 
 
 def has_comparison(topics: Sequence[TopicStatus]) -> bool:
-    """Return whether the last reports had a comparison. Mirrors and nodes of earlier releases have none."""
+    """Return whether the last reports had a comparison."""
     return all(topic.findings is not None for topic in _without_abandoned_topics(topics))
 
 

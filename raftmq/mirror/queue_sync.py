@@ -29,13 +29,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH
-from raftmq.errors import ClusterTooOld, MirrorFenced, PermissionDenied, Unimplemented, UnknownQueueGroup
+from raftmq.errors import MirrorFenced, PermissionDenied, UnknownQueueGroup
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.v1.mirrored_queues_pb2 import QueuePage, QueuePages
 
 REOPENED_MAX = 2 * 1024 * 1024
 """If the copy has read this many offsets more than the source, it restarts instead of reopening them one by one."""
-_UNAVAILABLE = (Unimplemented, ClusterTooOld, PermissionDenied, UnknownQueueGroup, MirrorFenced)
+_UNAVAILABLE = (PermissionDenied, UnknownQueueGroup, MirrorFenced)
 _UNREAD = QueuePage(unfinished=WIDTH)
 _FINISHED = b"\0"
 """The digest of a page that is not listed."""
@@ -99,14 +99,14 @@ class QueueCopier:
     _compared: dict[int, _PageComparison] = field(default_factory=dict)
 
     async def run(self) -> CopyResult | None:
-        """Copy and compare once. Return None if either side cannot take part, for example because it runs an earlier
-        release. The caller must then copy the group's position alone.
+        """Copy and compare once. Return None if either side cannot take part, for example for lack of
+        permissions. The caller must then copy the group's position alone.
         """
         try:
             token, copy_pages = await self.copy.begin()
             try:
                 return await self._copy(token, copy_pages)
-            except Unimplemented, PermissionDenied:
+            except PermissionDenied:
                 if copy_pages.settled:  # what was copied earlier can no longer be checked
                     await self.copy.restart(token, copy_pages.lowest_unfinished)
                 raise

@@ -167,28 +167,17 @@ class RaftmqSource:
                 for counted in (await self._connection.read(rpc_methods.DESCRIBE_GROUP, request)).partitions:
                     counts.setdefault(counted.partition, {})[group] = counted
         # Queue groups are found by the topic's name. This fails if the name belongs to a new topic by now.
-        bounds = await self.bounds(topic, counts.keys()) if counts else {}
+        if counts:
+            await self.bounds(topic, counts.keys())
         if any(len(counts.get(number, ())) < len(topic.queue_groups) for number in range(topic.partitions)):
             raise NotReady(f"the source has not reported the offsets of all queue groups of topic {topic.name}")
         return {
             number: {
-                group: _queue_position_from_counts(counted, bounds[number].end) for group, counted in groups.items()
+                group: QueuePosition(counted.lowest_unfinished, counted.done_after_unfinished, counted.parked)
+                for group, counted in groups.items()
             }
             for number, groups in counts.items()
         }
-
-
-def _queue_position_from_counts(counts: queue_pb2.QueueCounts, end: int) -> QueuePosition:
-    """Convert a queue group's counts in a partition that ends at offset `end`.
-
-    A node of an earlier release does not count the later finished messages. The estimate for it is too high if there
-    are offsets without messages, such as transaction markers.
-    """
-    finished_later = counts.done_after_unfinished
-    if not counts.HasField("done_after_unfinished"):
-        backlog = counts.ready + counts.waiting + counts.leased + counts.delayed + counts.parked + counts.unseen
-        finished_later = max(0, min(counts.done, end - counts.lowest_unfinished - backlog))
-    return QueuePosition(counts.lowest_unfinished, finished_later, counts.parked)
 
 
 def _decode_into_slices(

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from raftmq.common import rpc_methods
 from raftmq.core.records.header_signatures import replace_seal, seal_names
-from raftmq.errors import PermissionDenied, Unimplemented
+from raftmq.errors import PermissionDenied
 from raftmq.mirror.batch_builder import BATCH_BYTES, parse_record
 from raftmq.mirror.connection import MirrorConnection
 from raftmq.mirror.source import RecordSlice, Warn
@@ -38,7 +38,7 @@ class SealRenewer:
                 await self._renew(topic, records)
                 for index, record in records.items():
                     source_slice.records[index] = types_pb2.RecordSet(records=[record]).SerializeToString()
-        except (PermissionDenied, Unimplemented) as error:
+        except PermissionDenied as error:
             self._retry_at = now + RETRY_S
             self._warn(
                 f"records are copied without new seals, so this cluster will distrust their senders and origins: "

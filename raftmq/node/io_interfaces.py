@@ -519,8 +519,6 @@ class NodeHeartbeatAck:
     sequence: int
     led_version: int
     disputed: dict[GroupId, Term]
-    takes_changes: bool = True
-    """Whether the node understands deltas. Older versions understand only a complete ``LedGroupList``."""
 
 
 @frozen

@@ -73,7 +73,7 @@ class PeerMethods:
     async def call(self, method: str, request: bytes, timeout_ms: int) -> bytes:
         """Run the handler of `method`, and return its response.
 
-        Raises Unimplemented for an unknown method, which is how a newer node recognizes an older one, InvalidArgument
+        Raises Unimplemented for an unknown method, InvalidArgument
         for a malformed request, and any RaftmqError of the handler.
         """
         handler = self._handlers.get(method)

@@ -395,7 +395,7 @@ class ListUsersResponse(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     HAS_VERIFIERS_FIELD_NUMBER: _builtins.int
     has_verifiers: _builtins.bool
-    """The users have their verifiers. Nodes of earlier releases ignore `include_verifiers`."""
+    """The users have their verifiers."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -515,9 +515,7 @@ class CreateAccessKeyRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
     user: _builtins.str
-    """A user name, as in SetUserRequest.name. It must be empty if `copy` is set, so that a node of an
-    earlier release rejects the request instead of creating a new key.
-    """
+    """A user name, as in SetUserRequest.name. It must be empty if `copy` is set."""
     @_builtins.property
     def copy(self) -> Global___AccessKey:
         """Adds this key of another cluster, as ListAccessKeys returned it. It has the same secret on nodes

@@ -104,17 +104,15 @@ class CreateTopicRequest(_message.Message):
     processes spreads the leaders over all of them.
     """
     despite_absent_nodes: _builtins.bool
-    """Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,
-    and nodes that are down get the other replicas when they return. Earlier levels do so only if this is set.
+    """Has no effect. A topic is created if a majority of its replicas can be placed on nodes that are
+    up, and nodes that are down get the other replicas when they return.
     """
     mirror_source: _builtins.str
     """Makes the topic a read-only mirror; see the Mirrors service. The text identifies the source
-    cluster and topic, in at most 512 printable characters. Needs cluster version 13.
+    cluster and topic, in at most 512 printable characters.
     """
     tiered: _builtins.bool
-    """Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml and
-    cluster version 14, and excludes compaction.
-    """
+    """Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml, and excludes compaction."""
     local_retention_bytes: _builtins.int
     keeps_unfinished: _builtins.bool
     """Whether `retention` spares the messages that a queue has not finished. A topic that takes the
@@ -173,9 +171,7 @@ class CreateTopicRequest(_message.Message):
 
     @_builtins.property
     def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAssignment]:
-        """The nodes of each partition, in order. Empty lets the cluster choose. Needs a controller of
-        cluster version 13.
-        """
+        """The nodes of each partition, in order. Empty lets the cluster choose."""
 
     @_builtins.property
     def local_retention(self) -> _duration_pb2.Duration:

@@ -187,7 +187,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AlterVirtualHost(self, request, context):
-        """Changes the settings of a virtual host, which may be "/". It needs cluster version 14.
+        """Changes the settings of a virtual host, which may be "/".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -59,7 +59,7 @@ class AdminStub:
     "live" is the topic "live~orders", and exchanges are named in the same way.
     """
     AlterVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AlterVirtualHostRequest, _admin_pb2.AlterVirtualHostResponse]
-    """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
+    """Changes the settings of a virtual host, which may be "/"."""
     DeleteVirtualHost: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]
     """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
     fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -113,7 +113,7 @@ class AdminAsyncStub(AdminStub):
     "live" is the topic "live~orders", and exchanges are named in the same way.
     """
     AlterVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.AlterVirtualHostRequest, _admin_pb2.AlterVirtualHostResponse]  # type: ignore[assignment]
-    """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
+    """Changes the settings of a virtual host, which may be "/"."""
     DeleteVirtualHost: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteVirtualHostRequest, _admin_pb2.DeleteVirtualHostResponse]  # type: ignore[assignment]
     """Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
     fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -218,7 +218,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.AlterVirtualHostRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.AlterVirtualHostResponse, _abc.Awaitable[_admin_pb2.AlterVirtualHostResponse]]:
-        """Changes the settings of a virtual host, which may be "/". It needs cluster version 14."""
+        """Changes the settings of a virtual host, which may be "/"."""
 
     @_abc_1.abstractmethod
     def DeleteVirtualHost(

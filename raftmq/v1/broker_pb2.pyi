@@ -161,8 +161,7 @@ class ProduceRequest(_message.Message):
     """
     resume_sequence: _builtins.bool
     """Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
-    this only if no earlier batch of the producer is outstanding. It is ignored before cluster
-    version 13.
+    this only if no earlier batch of the producer is outstanding.
     """
     topic_id: _builtins.int
     """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
@@ -392,7 +391,7 @@ class ProduceStreamRequest(_message.Message):
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___JoinedProduceRequest]:
         """Further requests, which are handled as if each followed in a message of its own. A busy node
         reads few messages per second, however small they are. Such a message may have 128 requests
-        and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+        and 64 KiB.
         """
 
     def __init__(
@@ -1471,7 +1470,7 @@ class GetMetadataResponse(_message.Message):
     metadata_version: _builtins.int
     """Grows with every change of topics, nodes and assignments."""
     time_ms: _builtins.int
-    """The responding node's clock, in milliseconds since the Unix epoch, or 0 from older nodes. Use
+    """The responding node's clock, in milliseconds since the Unix epoch. Use
     it as the base for Record.deliver_at_ms, since the client's clock may be wrong.
     """
     @_builtins.property
@@ -1540,7 +1539,7 @@ class GetServerInfoResponse(_message.Message):
     @_builtins.property
     def unready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reasons why this node is not ready for clients, one line each, as in /readyz. It is empty
-        if the node is ready or too old to report them.
+        if the node is ready.
         """
 
     def __init__(

@@ -110,7 +110,7 @@ class DescribeClusterRequest(_message.Message):
     WITHOUT_TOPICS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """The node whose view to return, or 0 for the node called. The call is forwarded if that node is
-    reachable. Older nodes answer for themselves instead, so check ResponseHeader.node_id.
+    reachable.
     """
     without_topics: _builtins.bool
     """Omit `topics` from the response."""
@@ -150,9 +150,7 @@ class ClusterNode(_message.Message):
     leaving: _builtins.bool
     """It is drained, or being drained: it gets nothing new."""
     max_cluster_version: _builtins.int
-    """The newest cluster version that the node supports, as of its registration. It is 0 if the
-    responding node is too old to report it.
-    """
+    """The newest cluster version that the node supports, as of its registration."""
     @_builtins.property
     def info(self) -> _broker_pb2.NodeInfo: ...
     @_builtins.property
@@ -636,13 +634,9 @@ class DescribeClusterResponse(_message.Message):
     @_builtins.property
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[_broker_pb2.TopicInfo]: ...
     @_builtins.property
-    def version(self) -> Global___ClusterVersion:
-        """Unset if the responding node is too old to report it."""
-
+    def version(self) -> Global___ClusterVersion: ...
     @_builtins.property
-    def view(self) -> Global___NodeView:
-        """Unset if the responding node is too old to report it."""
-
+    def view(self) -> Global___NodeView: ...
     @_builtins.property
     def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Nodes that an operator removed and has not added back."""
@@ -1222,7 +1216,7 @@ class MoveReplicaRequest(_message.Message):
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """All nodes that are to hold the partition, instead of `from_node_id` and `to_node_id`. Their
-        number may differ from the present one. It needs cluster version 16.
+        number may differ from the present one.
         """
 
     def __init__(

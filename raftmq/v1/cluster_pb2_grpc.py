@@ -189,7 +189,7 @@ class ClusterServicer:
 
     def ChangeReplicationFactor(self, request, context):
         """Adds or removes replicas until each partition of a topic has the given number. The topic's
-        `min_in_sync_replicas` follows. It needs cluster version 16.
+        `min_in_sync_replicas` follows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -58,7 +58,7 @@ class ClusterStub:
     """Moves one replica of a partition from node to node, or reassigns all of them."""
     ChangeReplicationFactor: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ChangeReplicationFactorRequest, _cluster_pb2.ChangeReplicationFactorResponse]
     """Adds or removes replicas until each partition of a topic has the given number. The topic's
-    `min_in_sync_replicas` follows. It needs cluster version 16.
+    `min_in_sync_replicas` follows.
     """
     RepairNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RepairNodeRequest, _cluster_pb2.RepairNodeResponse]
     """Replaces a node's lost disk with its new, empty one in every Raft group."""
@@ -116,7 +116,7 @@ class ClusterAsyncStub(ClusterStub):
     """Moves one replica of a partition from node to node, or reassigns all of them."""
     ChangeReplicationFactor: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ChangeReplicationFactorRequest, _cluster_pb2.ChangeReplicationFactorResponse]  # type: ignore[assignment]
     """Adds or removes replicas until each partition of a topic has the given number. The topic's
-    `min_in_sync_replicas` follows. It needs cluster version 16.
+    `min_in_sync_replicas` follows.
     """
     RepairNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RepairNodeRequest, _cluster_pb2.RepairNodeResponse]  # type: ignore[assignment]
     """Replaces a node's lost disk with its new, empty one in every Raft group."""
@@ -225,7 +225,7 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ChangeReplicationFactorResponse, _abc.Awaitable[_cluster_pb2.ChangeReplicationFactorResponse]]:
         """Adds or removes replicas until each partition of a topic has the given number. The topic's
-        `min_in_sync_replicas` follows. It needs cluster version 16.
+        `min_in_sync_replicas` follows.
         """
 
     @_abc_1.abstractmethod

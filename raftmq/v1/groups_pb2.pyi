@@ -40,7 +40,7 @@ class _AssignorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Assignor.Val
     """By partition number and member id alone: the same members get the same partitions, whatever was before."""
     ASSIGNOR_RANGE: _Assignor.ValueType  # 4
     """Divides each topic into consecutive ranges, so that a member gets the same partition numbers of
-    topics that have the same partition count and subscribers. It needs cluster version 15.
+    topics that have the same partition count and subscribers.
     """
 
 class Assignor(_Assignor, metaclass=_AssignorEnumTypeWrapper):
@@ -60,7 +60,7 @@ ASSIGNOR_UNIFORM: Assignor.ValueType  # 3
 """By partition number and member id alone: the same members get the same partitions, whatever was before."""
 ASSIGNOR_RANGE: Assignor.ValueType  # 4
 """Divides each topic into consecutive ranges, so that a member gets the same partition numbers of
-topics that have the same partition count and subscribers. It needs cluster version 15.
+topics that have the same partition count and subscribers.
 """
 Global___Assignor: _TypeAlias = Assignor  # noqa: Y015
 

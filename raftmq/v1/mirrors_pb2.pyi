@@ -313,12 +313,12 @@ class MirroredPartition(_message.Message):
 
     @_builtins.property
     def comparison(self) -> Global___Comparison:
-        """From the same request. It is unset if that had none, and in nodes of earlier releases."""
+        """From the same request. It is unset if that had none."""
 
     @_builtins.property
     def inherited_comparison(self) -> Global___Comparison:
         """Set instead of `comparison` while this leader has received no report: the last comparison that
-        an earlier leader received. It needs cluster version 14.
+        an earlier leader received.
         """
 
     def __init__(

@@ -29,7 +29,7 @@ if _version_not_supported:
 class MirrorsStub:
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     def __init__(self, channel):
@@ -118,7 +118,7 @@ class MirrorsStub:
 class MirrorsServicer:
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     def AppendMirrored(self, request, context):
@@ -151,15 +151,14 @@ class MirrorsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BeginQueueCopy(self, request, context):
-        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14.
+        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WriteQueueRange(self, request, context):
-        """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-        cluster version 14.
+        """Gives the copied offsets of a range the state that they have in the source's queue group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -198,7 +197,7 @@ class MirrorsServicer:
     def DemoteTopic(self, request, context):
         """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
         only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-        a transaction is open in the topic. Needs cluster version 14.
+        a transaction is open in the topic.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -213,7 +212,7 @@ class MirrorsServicer:
 
     def ReplaceTopic(self, request, context):
         """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-        its name, settings, queue groups and bindings. Needs cluster version 14.
+        its name, settings, queue groups and bindings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -324,7 +323,7 @@ def add_MirrorsServicer_to_server(servicer, server):
 class Mirrors:
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     @staticmethod

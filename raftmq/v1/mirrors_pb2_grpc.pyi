@@ -30,7 +30,7 @@ GRPC_VERSION: str
 class MirrorsStub:
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     @_typing.overload
@@ -48,11 +48,9 @@ class MirrorsStub:
     ReadQueueRange: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ReadQueueRangeRequest, _mirrored_queues_pb2.ReadQueueRangeResponse]
     """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable."""
     BeginQueueCopy: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.BeginQueueCopyRequest, _mirrored_queues_pb2.BeginQueueCopyResponse]
-    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones."""
     WriteQueueRange: _grpc.UnaryUnaryMultiCallable[_mirrored_queues_pb2.WriteQueueRangeRequest, _mirrored_queues_pb2.WriteQueueRangeResponse]
-    """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-    cluster version 14.
-    """
+    """Gives the copied offsets of a range the state that they have in the source's queue group."""
     DescribeMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]
@@ -67,13 +65,13 @@ class MirrorsStub:
     DemoteTopic: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DemoteTopicRequest, _mirrors_pb2.DemoteTopicResponse]
     """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
     only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-    a transaction is open in the topic. Needs cluster version 14.
+    a transaction is open in the topic.
     """
     DemotePartition: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.DemotePartitionRequest, _mirrors_pb2.DemotePartitionResponse]
     """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition."""
     ReplaceTopic: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.ReplaceTopicRequest, _mirrors_pb2.ReplaceTopicResponse]
     """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-    its name, settings, queue groups and bindings. Needs cluster version 14.
+    its name, settings, queue groups and bindings.
     """
     VerifySeals: _grpc.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]
     """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
@@ -88,7 +86,7 @@ class MirrorsStub:
 class MirrorsAsyncStub(MirrorsStub):
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -103,11 +101,9 @@ class MirrorsAsyncStub(MirrorsStub):
     ReadQueueRange: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.ReadQueueRangeRequest, _mirrored_queues_pb2.ReadQueueRangeResponse]  # type: ignore[assignment]
     """Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable."""
     BeginQueueCopy: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.BeginQueueCopyRequest, _mirrored_queues_pb2.BeginQueueCopyResponse]  # type: ignore[assignment]
-    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+    """Returns a fencing token for WriteQueueRange, and invalidates earlier ones."""
     WriteQueueRange: _aio.UnaryUnaryMultiCallable[_mirrored_queues_pb2.WriteQueueRangeRequest, _mirrored_queues_pb2.WriteQueueRangeResponse]  # type: ignore[assignment]
-    """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-    cluster version 14.
-    """
+    """Gives the copied offsets of a range the state that they have in the source's queue group."""
     DescribeMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DescribeMirrorRequest, _mirrors_pb2.DescribeMirrorResponse]  # type: ignore[assignment]
     """Returns how far each partition of a mirrored topic has been copied."""
     FenceMirror: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.FenceMirrorRequest, _mirrors_pb2.FenceMirrorResponse]  # type: ignore[assignment]
@@ -122,13 +118,13 @@ class MirrorsAsyncStub(MirrorsStub):
     DemoteTopic: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DemoteTopicRequest, _mirrors_pb2.DemoteTopicResponse]  # type: ignore[assignment]
     """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
     only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-    a transaction is open in the topic. Needs cluster version 14.
+    a transaction is open in the topic.
     """
     DemotePartition: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.DemotePartitionRequest, _mirrors_pb2.DemotePartitionResponse]  # type: ignore[assignment]
     """Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition."""
     ReplaceTopic: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.ReplaceTopicRequest, _mirrors_pb2.ReplaceTopicResponse]  # type: ignore[assignment]
     """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-    its name, settings, queue groups and bindings. Needs cluster version 14.
+    its name, settings, queue groups and bindings.
     """
     VerifySeals: _aio.UnaryUnaryMultiCallable[_mirrors_pb2.VerifySealsRequest, _mirrors_pb2.VerifySealsResponse]  # type: ignore[assignment]
     """Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
@@ -142,7 +138,7 @@ class MirrorsAsyncStub(MirrorsStub):
 class MirrorsServicer(metaclass=_abc_1.ABCMeta):
     """Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
     `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-    rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+    rejects all other writes with TOPIC_READ_ONLY until it is promoted.
     """
 
     @_abc_1.abstractmethod
@@ -185,7 +181,7 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         request: _mirrored_queues_pb2.BeginQueueCopyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mirrored_queues_pb2.BeginQueueCopyResponse, _abc.Awaitable[_mirrored_queues_pb2.BeginQueueCopyResponse]]:
-        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14."""
+        """Returns a fencing token for WriteQueueRange, and invalidates earlier ones."""
 
     @_abc_1.abstractmethod
     def WriteQueueRange(
@@ -193,9 +189,7 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         request: _mirrored_queues_pb2.WriteQueueRangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mirrored_queues_pb2.WriteQueueRangeResponse, _abc.Awaitable[_mirrored_queues_pb2.WriteQueueRangeResponse]]:
-        """Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-        cluster version 14.
-        """
+        """Gives the copied offsets of a range the state that they have in the source's queue group."""
 
     @_abc_1.abstractmethod
     def DescribeMirror(
@@ -240,7 +234,7 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_mirrors_pb2.DemoteTopicResponse, _abc.Awaitable[_mirrors_pb2.DemoteTopicResponse]]:
         """Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
         only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-        a transaction is open in the topic. Needs cluster version 14.
+        a transaction is open in the topic.
         """
 
     @_abc_1.abstractmethod
@@ -258,7 +252,7 @@ class MirrorsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mirrors_pb2.ReplaceTopicResponse, _abc.Awaitable[_mirrors_pb2.ReplaceTopicResponse]]:
         """Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-        its name, settings, queue groups and bindings. Needs cluster version 14.
+        its name, settings, queue groups and bindings.
         """
 
     @_abc_1.abstractmethod

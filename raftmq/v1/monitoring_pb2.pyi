@@ -78,7 +78,7 @@ class _GroupProgress:
 class _GroupProgressEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GroupProgress.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     GROUP_PROGRESS_UNSPECIFIED: _GroupProgress.ValueType  # 0
-    """Its lag has not been measured, or its coordinator is too old to report progress."""
+    """Its lag has not been measured."""
     GROUP_PROGRESS_IDLE: _GroupProgress.ValueType  # 1
     """No members, and nothing to read."""
     GROUP_PROGRESS_KEEPS_UP: _GroupProgress.ValueType  # 2
@@ -93,7 +93,7 @@ class GroupProgress(_GroupProgress, metaclass=_GroupProgressEnumTypeWrapper):
     """A consumer group's progress, from best to worst."""
 
 GROUP_PROGRESS_UNSPECIFIED: GroupProgress.ValueType  # 0
-"""Its lag has not been measured, or its coordinator is too old to report progress."""
+"""Its lag has not been measured."""
 GROUP_PROGRESS_IDLE: GroupProgress.ValueType  # 1
 """No members, and nothing to read."""
 GROUP_PROGRESS_KEEPS_UP: GroupProgress.ValueType  # 2

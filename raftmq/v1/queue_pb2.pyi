@@ -784,9 +784,7 @@ class ReceiveResponse(_message.Message):
 
     @_builtins.property
     def acked(self) -> Global___AckResponse:
-        """The results for `acks`, by position. It is absent if there were none, or if an older node
-        ignored them.
-        """
+        """The results for `acks`, by position. It is absent if there were none."""
 
     def __init__(
         self,
@@ -2330,7 +2328,7 @@ class SeekGroupRequest(_message.Message):
     """As in RedriveRequest."""
     forget_record_ids: _builtins.bool
     """Forget the ids (ProduceRequest.record_ids) of the records before the new position, so that the
-    same ids are accepted again. This affects the whole partition. Needs cluster version 13.
+    same ids are accepted again. This affects the whole partition.
     """
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -2619,7 +2617,7 @@ class TemporaryQueue(_message.Message):
     """Number of messages waiting for a consumer. `ready_bytes` is the size of their bodies."""
     ready_bytes: _builtins.int
     vhost: _builtins.str
-    """The name of the queue's virtual host. Earlier releases leave it empty, which means "/"."""
+    """The name of the queue's virtual host."""
     def __init__(
         self,
         *,

@@ -364,7 +364,7 @@ class Record(_message.Message):
     `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
     like seconds or durations are rejected. `priority` is 0 to 255. Higher priorities are delivered
     first among a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not
-    flag priorities. Before cluster version 13, priorities above 9 count as 9.
+    flag priorities.
     """
     expires_at_ms: _builtins.int
     priority: _builtins.int
@@ -485,7 +485,7 @@ class BatchHeader(_message.Message):
     """
     keeps_nulls: _builtins.bool
     """For CODEC_KAFKA: set `Header.no_value` and `Record.kafka_timestamp_ms` when the records are
-    converted. The Kafka listener sets this from cluster version 13 on.
+    converted. The Kafka listener sets this.
     """
     source_end_offset: _builtins.int
     """In a mirrored topic, the end of the source partition when the batch was copied."""

@@ -28,8 +28,7 @@ from raftmq.client.types import (
     TopicDescription,
     VersionHold,
 )
-from raftmq.core.metadata.image import REPLICATION_FACTORS
-from raftmq.health.assessment import CHOSEN_REPLICAS_VERSION, format_replica_count, warnings
+from raftmq.health.assessment import format_replica_count, warnings
 
 
 def node(number: int, *, fenced: bool = False, disk: str = "ample") -> ClusterNodeDescription:
@@ -65,7 +64,7 @@ def replica(number: int, *, role: str = "follower", suspect: bool = False) -> Re
 
 
 TOPIC = TopicDescription("orders", 1, (partition(0), partition(1)), 3, 2, 1024)
-CLUSTER = ClusterDescription("c", "local", (node(1), node(2), node(3)), 2, 3, (TOPIC,))
+CLUSTER = ClusterDescription("c", "local", (node(1), node(2), node(3)), 2, 3, (TOPIC,), ClusterVersion(17, 17))
 GOOD = ClusterSnapshot(CLUSTER, {1: (replica(0, role="leader"),), 2: (replica(0),), 3: (replica(0),)})
 
 
@@ -284,9 +283,7 @@ def test_cluster_status_warns_about_a_low_replication_factor_unless_it_was_set_e
     factor: int, is_chosen: bool, is_named: bool
 ) -> None:
     topic = replace(TOPIC, replication_factor=factor, has_chosen_replicas=is_chosen)
-    version = ClusterVersion(REPLICATION_FACTORS, REPLICATION_FACTORS)
-    snapshot = replace(GOOD, cluster=replace(GOOD.cluster, topics=(topic,), version=version))
-    assert CHOSEN_REPLICAS_VERSION == REPLICATION_FACTORS
+    snapshot = replace(GOOD, cluster=replace(GOOD.cluster, topics=(topic,)))
     assert any(TOPIC.name in line for line in warnings(snapshot)) == is_named
 
 
@@ -381,11 +378,6 @@ def test_cluster_status_names_the_nodes_that_keep_the_cluster_version_from_being
         version.behind,
         version.unheard,
     )
-
-
-def test_status_omits_the_cluster_version_if_the_node_does_not_report_it() -> None:
-    assert "cluster version" not in rendered_status(GOOD)
-    assert status_formatting.as_json(GOOD)["version"] is None
 
 
 def test_status_json_encodes_bytes_as_hex() -> None:

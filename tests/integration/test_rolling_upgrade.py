@@ -1,4 +1,4 @@
-"""Upgrades from each of the two newest releases: rolling ones and a downgrade under load, and one of stored data."""
+"""A rolling upgrade from the last release and back under load, and what happens to the nodes of earlier ones."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import aiohttp
 import pytest
 import yaml
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, MIN_VERSION
 from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.cluster_launcher import running_cluster
 from tests.integration.clusters import configuration, show_logs
@@ -28,10 +30,9 @@ ROOT = Path(__file__).parents[2]
 ORDERS_PER_STEP = 50
 
 
-@pytest.fixture(params=RELEASES[-2:], ids=lambda release: release.version)
-def release(request: pytest.FixtureRequest) -> Release:
-    """The newest release may have today's cluster version, and then only the one before it has a version to raise."""
-    return request.param
+@pytest.fixture
+def release() -> Release:
+    return RELEASES[-1]
 
 
 @pytest.fixture
@@ -98,22 +99,34 @@ def released_cluster(tmp_path: Path, released_python: str) -> Iterator[LocalClus
 
 
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
-async def test_data_that_a_release_has_stored_is_complete_after_an_upgrade(release, released_cluster):
-    node = released_cluster.config.node(1).entry
-    async with running_cluster(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
+@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[-2]], ids=lambda release: release.version)
+async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
+    release, released_python, released_cluster
+):
+    cluster = released_cluster
+    node = cluster.config.node(1).entry
+
+    async def restart_first_node(python):
+        await cluster.stop(1)
+        cluster.python = python
+        await cluster.start(1)
+
+    async def explains_refusal():
+        with suppress(aiohttp.ClientError):
+            async with aiohttp.request("GET", f"http://{node.host}:{node.http_port}/readyz") as response:
+                return response.status == 503 and "node 2, 3 runs a release before 0.8.0" in await response.text()
+
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
         await client.cluster.raise_version(release.cluster_version)
         await released_data.fill(client, node, release.cluster_version)
-        await released_cluster.stop_all()
-    released_cluster.python = sys.executable
-    async with running_cluster(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
-
-        async def have_registered():
-            """Until the first node has, none is behind another."""
-            version = (await client.cluster.describe()).version
-            return version.newest == CLUSTER_VERSION and not version.behind
-
-        await until(have_registered)
-        await client.cluster.raise_version(CLUSTER_VERSION)
+        await restart_first_node(sys.executable)
+        await until(explains_refusal)
+        await restart_first_node(released_python)
+        await cluster.wait_ready()
+        await cluster.stop_all()
+    cluster.python = sys.executable
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
+        assert (await client.cluster.describe()).version.version == MIN_VERSION
         await released_data.check(client, node, release.cluster_version)
 
 

@@ -7,12 +7,10 @@ import asyncio
 import pytest
 
 from raftmq.cli.commands.mirrors.mirror import _wait_for_comparison
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.promotion import describe_topics
-from raftmq.node.broker.mirror import service as mirrors
 from tests.support.mirrored_copies import COPY, mirrored_topic
 from tests.support.mirrors import records_at
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
@@ -68,10 +66,3 @@ def test_mirror_difference_report_is_written_to_the_raft_log_only_when_it_change
         restored = PartitionMachine()
         restored.restore(machine(cluster).all_rows())
         assert restored.comparison == to_wire([NEW]).SerializeToString()
-
-
-def test_mirror_difference_report_is_not_stored_at_an_older_cluster_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirrors, "FAILBACK", CLUSTER_VERSION + 1)
-    with front_end_cluster() as cluster:
-        cluster.run(report(cluster, NEW))
-        assert not machine(cluster).comparison

@@ -12,13 +12,12 @@ import pytest
 
 from raftmq.client.client import Client
 from raftmq.core.partition.queues.offset_set import WIDTH
-from raftmq.errors import InvalidArgument, MirrorFenced, Unimplemented, UnknownTopic
+from raftmq.errors import InvalidArgument, MirrorFenced, PermissionDenied, UnknownTopic
 from raftmq.mirror import queue_sync
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.queue_sync import Differences, QueueCopier
-from raftmq.node.broker.mirror import queues as mirror_queues
 from raftmq.node.queues import state_export
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
@@ -328,21 +327,18 @@ def test_promotion_forwards_only_dead_letters_not_yet_forwarded_by_the_source() 
     simulate(scenario)
 
 
-def as_earlier_release(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
-    async def unimplemented(*_: object) -> None:
-        raise Unimplemented("the node does not know this method")
+def deny_queue_calls(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
+    async def deny(*_: object) -> None:
+        raise PermissionDenied("the mirror's user may not do this")
 
-    if side == "cluster version":
-        monkeypatch.setattr(mirror_queues, "MIRRORED_QUEUES", 1_000)
-    else:
-        monkeypatch.setattr(QueueCalls, {"source": "pages", "standby": "begin"}[side], unimplemented)
+    monkeypatch.setattr(QueueCalls, {"source": "pages", "standby": "begin"}[side], deny)
 
 
-@pytest.mark.parametrize("side", ["source", "standby", "cluster version"])
-def test_mirror_reports_uncopied_acks_and_dead_letters_if_one_cluster_runs_an_older_release(
+@pytest.mark.parametrize("side", ["source", "standby"])
+def test_mirror_reports_uncopied_acks_and_dead_letters_if_one_cluster_denies_the_calls(
     side: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    as_earlier_release(monkeypatch, side)
+    deny_queue_calls(monkeypatch, side)
 
     async def scenario(client: Client) -> None:
         await create_queue(client, 4)
@@ -356,14 +352,14 @@ def test_mirror_reports_uncopied_acks_and_dead_letters_if_one_cluster_runs_an_ol
     simulate(scenario)
 
 
-def test_mirrored_acks_are_discarded_after_a_seek_in_a_source_that_runs_an_older_release(
+def test_mirrored_acks_are_discarded_after_a_seek_in_a_source_that_denies_the_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 3)
         await work(client, {1: "ack"}.get)
         await catch_up(client)
-        as_earlier_release(monkeypatch, "source")
+        deny_queue_calls(monkeypatch, "source")
         await client.queues.seek(TOPIC, GROUP, "earliest")
         await catch_up(client)
         assert await promote_and_receive(client) == [0, 1, 2]
@@ -371,12 +367,12 @@ def test_mirrored_acks_are_discarded_after_a_seek_in_a_source_that_runs_an_older
     simulate(scenario)
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
+@pytest.mark.parametrize("is_denied", [False, True])
 def test_mirror_does_not_report_transaction_markers_between_acked_messages_as_a_difference(
-    is_earlier: bool, monkeypatch: pytest.MonkeyPatch
+    is_denied: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if is_earlier:
-        as_earlier_release(monkeypatch, "source")
+    if is_denied:
+        deny_queue_calls(monkeypatch, "source")
 
     async def scenario(client: Client) -> None:
         await create_queue(client, 0)
@@ -388,7 +384,7 @@ def test_mirror_does_not_report_transaction_markers_between_acked_messages_as_a_
             await client.queues.settle(TOPIC, GROUP, [first.token], "ack")
             assert await differences(client) == []
             await client.queues.settle(TOPIC, GROUP, [last.token], "ack")
-            assert await differences(client) == BOTH[:is_earlier]
+            assert await differences(client) == BOTH[:is_denied]
 
     simulate(scenario)
 

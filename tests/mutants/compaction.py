@@ -12,7 +12,7 @@ from raftmq.node.partition.compaction.segment import CompactionStep
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
-from tests.mutants.table import Patch, instead, mutant
+from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "compaction"
 TIMERS = "tests/node/partition/test_log_tick_timers.py"
@@ -60,7 +60,7 @@ def tombstones_of_moved_keys_expire(patch: Patch) -> None:
 @mutant(AREA, READING, "test_tombstone_at_the_end_of_an_idle_compacted_log_removes_the_value_and_then_expires")
 def newest_batch_never_compacted(patch: Patch) -> None:
     """The newest batch is never compacted, so that the last tombstone of a quiet partition removes nothing"""
-    patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
+    rewrite(patch, policy, "_count_compactable_extents", "end += 1", "pass")
 
 
 @mutant(

@@ -53,12 +53,6 @@ def last_good_copy_leaves(patch: Patch) -> None:
     rewrite(patch, kept_copies, "explain_wait", " or has_no_good_copy", "")
 
 
-@mutant(AREA, KEPT, "test_node_of_an_earlier_release_stops_a_lower_factor_but_no_move")
-def earlier_release_counts_as_verified(patch: Patch) -> None:
-    """A lower replication factor keeps a replica on a node that cannot verify it."""
-    rewrite(patch, kept_copies, "explain_wait", "} if is_reduced else", "} if False else")
-
-
 @mutant(AREA, KEPT, "test_replica_is_scanned_again_after_a_scan_that_damage_has_cut_short")
 def failed_scan_passes(patch: Patch) -> None:
     """A scan that has met damage counts as a verification."""

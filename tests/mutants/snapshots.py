@@ -10,7 +10,6 @@ from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.state_machine import StateKind
 from raftmq.node.io_interfaces import DropState
-from raftmq.node.partition import state_upkeep
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
@@ -70,12 +69,6 @@ LARGE_STATE = "tests/node/partition/test_paged_state.py"
 def queued_rows_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot has the state that is on disk, without the rows that are still queued."""
     patch.setattr(ReplicaManager, "queued_ops", lambda self: [])
-
-
-@mutant(AREA, LARGE_STATE, "test_replica_pages_its_state_to_disk_only_after_the_cluster_version_is_raised")
-def state_paged_before_the_upgrade(patch: Patch) -> None:
-    """A leader moves state into pages while nodes of the previous release may still have to read it."""
-    patch.setattr(state_upkeep, "PAGED_STATE", 0)
 
 
 @mutant(AREA, TESTS, "test_state_from_an_interrupted_snapshot_stream_is_discarded")

@@ -18,7 +18,7 @@ from raftmq.node.coordinator.transaction_markers import TransactionMarkers
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.partition import partition_reader
 from raftmq.node.partition.leader.transactions import Enlistments
-from tests.mutants.table import Patch, instead, mutant
+from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "transactions"
 COORDINATING = "tests/node/coordinator/test_transactions.py"
@@ -127,7 +127,7 @@ def marker_of_the_same_epoch(patch: Patch) -> None:
 @mutant(AREA, LATE, "test_duplicate_abort_marker_does_not_abort_the_next_transaction")
 def ends_not_numbered(patch: Patch) -> None:
     """Where transactions keep their epoch, an end that comes again, late, ends the next one"""
-    patch.setattr(TransactionMarkers, "may_number_decisions", lambda self: False)
+    rewrite(patch, TransactionCoordinator, "end", "keep_epoch, keep_epoch)", "keep_epoch, False)")
 
 
 @mutant(AREA, LATE, "test_duplicate_commit_marker_does_not_commit_the_next_transaction")

@@ -19,9 +19,8 @@ from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.scram import MECHANISMS, ClientExchange
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import acls, feature_gates, users
+from raftmq.core.metadata import acls, users
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from raftmq.errors import RaftmqError, Unauthenticated
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.amqp import permissions
@@ -227,7 +226,6 @@ async def test_an_imported_password_works_and_its_hash_does_not(algorithm: str) 
     assert await log_in("sé:c") == ANN
     if algorithm == "plain":
         return
-    assert feature_gates.required_version(event) == feature_gates.RABBITMQ_USERS
     digest = base64.b64decode(exported["password_hash"])[4:]
     assert not any(digest in field for field in (verifiers[0].salt, verifiers[0].stored_key, verifiers[0].server_key))
     for secret in (exported["password_hash"], digest.hex()):
@@ -252,12 +250,3 @@ def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> N
     assert skipped == {one["name"] for one in exported[:6]}
     shown = repr((plan, Definitions.model_validate({"users": exported})))
     assert not any(secret in shown for secret in ("secret", exported[-2]["password_hash"]))
-
-
-def test_creating_a_vhost_or_an_acl_on_vhosts_or_bindings_requires_cluster_version_13() -> None:
-    rules = (Rule("ann", Resource.TOPIC, "~*", 1), Rule("ann", Resource.BINDING, "a", 1))
-    events = [VirtualHostCreated("live"), *(acls.RulesSet((rule,)) for rule in rules)]
-    assert [feature_gates.required_version(event) for event in events] == [13, 13, 13]
-    assert (
-        feature_gates.required_version(acls.RulesSet((Rule("ann", Resource.GROUP, "a~b", 1),))) == feature_gates.USERS
-    )

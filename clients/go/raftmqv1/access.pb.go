@@ -810,7 +810,7 @@ type ListUsersResponse struct {
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// Sorted by name.
 	Users []*User `protobuf:"bytes,2,rep,name=users,proto3" json:"users,omitempty"`
-	// The users have their verifiers. Nodes of earlier releases ignore `include_verifiers`.
+	// The users have their verifiers.
 	HasVerifiers  bool `protobuf:"varint,3,opt,name=has_verifiers,json=hasVerifiers,proto3" json:"has_verifiers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1063,8 +1063,7 @@ func (x *AccessKey) GetSeedFingerprint() string {
 
 type CreateAccessKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A user name, as in SetUserRequest.name. It must be empty if `copy` is set, so that a node of an
-	// earlier release rejects the request instead of creating a new key.
+	// A user name, as in SetUserRequest.name. It must be empty if `copy` is set.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// Adds this key of another cluster, as ListAccessKeys returned it. It has the same secret on nodes
 	// that have its seed. The response has no secret, and a retry changes nothing.

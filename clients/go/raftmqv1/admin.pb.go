@@ -88,17 +88,15 @@ type CreateTopicRequest struct {
 	// if that node is down or drained. 0 spreads leaders over the nodes. A node with additional
 	// processes spreads the leaders over all of them.
 	LeaderNodeId uint32 `protobuf:"varint,23,opt,name=leader_node_id,json=leaderNodeId,proto3" json:"leader_node_id,omitempty"`
-	// Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,
-	// and nodes that are down get the other replicas when they return. Earlier levels do so only if this is set.
+	// Has no effect. A topic is created if a majority of its replicas can be placed on nodes that are
+	// up, and nodes that are down get the other replicas when they return.
 	DespiteAbsentNodes bool `protobuf:"varint,24,opt,name=despite_absent_nodes,json=despiteAbsentNodes,proto3" json:"despite_absent_nodes,omitempty"`
-	// The nodes of each partition, in order. Empty lets the cluster choose. Needs a controller of
-	// cluster version 13.
+	// The nodes of each partition, in order. Empty lets the cluster choose.
 	Assignments []*ReplicaAssignment `protobuf:"bytes,30,rep,name=assignments,proto3" json:"assignments,omitempty"`
 	// Makes the topic a read-only mirror; see the Mirrors service. The text identifies the source
-	// cluster and topic, in at most 512 printable characters. Needs cluster version 13.
+	// cluster and topic, in at most 512 printable characters.
 	MirrorSource string `protobuf:"bytes,90,opt,name=mirror_source,json=mirrorSource,proto3" json:"mirror_source,omitempty"`
-	// Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml and
-	// cluster version 14, and excludes compaction.
+	// Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml, and excludes compaction.
 	Tiered *bool `protobuf:"varint,100,opt,name=tiered,proto3,oneof" json:"tiered,omitempty"`
 	// For tiered topics, how long records stay on the disks, and how many bytes of each partition do.
 	// Unset or 0 means no limit. Without either limit, records stay for one day.

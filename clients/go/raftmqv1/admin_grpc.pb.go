@@ -64,7 +64,7 @@ type AdminClient interface {
 	// Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
 	// "live" is the topic "live~orders", and exchanges are named in the same way.
 	CreateVirtualHost(ctx context.Context, in *CreateVirtualHostRequest, opts ...grpc.CallOption) (*CreateVirtualHostResponse, error)
-	// Changes the settings of a virtual host, which may be "/". It needs cluster version 14.
+	// Changes the settings of a virtual host, which may be "/".
 	AlterVirtualHost(ctx context.Context, in *AlterVirtualHostRequest, opts ...grpc.CallOption) (*AlterVirtualHostResponse, error)
 	// Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
 	// fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.
@@ -291,7 +291,7 @@ type AdminServer interface {
 	// Creates an AMQP virtual host, and succeeds if it exists. The queue "orders" of the virtual host
 	// "live" is the topic "live~orders", and exchanges are named in the same way.
 	CreateVirtualHost(context.Context, *CreateVirtualHostRequest) (*CreateVirtualHostResponse, error)
-	// Changes the settings of a virtual host, which may be "/". It needs cluster version 14.
+	// Changes the settings of a virtual host, which may be "/".
 	AlterVirtualHost(context.Context, *AlterVirtualHostRequest) (*AlterVirtualHostResponse, error)
 	// Deletes a virtual host with its transient queues, and closes its connections. Unless forced, it
 	// fails with PRECONDITION_FAILED while the virtual host has topics or exchanges.

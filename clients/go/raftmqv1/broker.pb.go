@@ -199,8 +199,7 @@ type ProduceRequest struct {
 	// its ids without creating duplicates.
 	FormerRecordIds []string `protobuf:"bytes,12,rep,name=former_record_ids,json=formerRecordIds,proto3" json:"former_record_ids,omitempty"`
 	// Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
-	// this only if no earlier batch of the producer is outstanding. It is ignored before cluster
-	// version 13.
+	// this only if no earlier batch of the producer is outstanding.
 	ResumeSequence bool `protobuf:"varint,15,opt,name=resume_sequence,json=resumeSequence,proto3" json:"resume_sequence,omitempty"`
 	// If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
 	// topic.
@@ -618,7 +617,7 @@ type ProduceStreamRequest struct {
 	JoinResults bool `protobuf:"varint,3,opt,name=join_results,json=joinResults,proto3" json:"join_results,omitempty"`
 	// Further requests, which are handled as if each followed in a message of its own. A busy node
 	// reads few messages per second, however small they are. Such a message may have 128 requests
-	// and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+	// and 64 KiB.
 	More          []*JoinedProduceRequest `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2788,7 +2787,7 @@ type GetMetadataResponse struct {
 	ControllerNodeId uint32 `protobuf:"varint,4,opt,name=controller_node_id,json=controllerNodeId,proto3" json:"controller_node_id,omitempty"`
 	// Grows with every change of topics, nodes and assignments.
 	MetadataVersion uint64 `protobuf:"varint,5,opt,name=metadata_version,json=metadataVersion,proto3" json:"metadata_version,omitempty"`
-	// The responding node's clock, in milliseconds since the Unix epoch, or 0 from older nodes. Use
+	// The responding node's clock, in milliseconds since the Unix epoch. Use
 	// it as the base for Record.deliver_at_ms, since the client's clock may be wrong.
 	TimeMs        int64 `protobuf:"varint,6,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2917,7 +2916,7 @@ type GetServerInfoResponse struct {
 	MaxMessageBytes uint32 `protobuf:"varint,5,opt,name=max_message_bytes,json=maxMessageBytes,proto3" json:"max_message_bytes,omitempty"`
 	MaxBatchBytes   uint32 `protobuf:"varint,6,opt,name=max_batch_bytes,json=maxBatchBytes,proto3" json:"max_batch_bytes,omitempty"`
 	// The reasons why this node is not ready for clients, one line each, as in /readyz. It is empty
-	// if the node is ready or too old to report them.
+	// if the node is ready.
 	Unready       []string `protobuf:"bytes,7,rep,name=unready,proto3" json:"unready,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -198,7 +198,7 @@ func (OperationState) EnumDescriptor() ([]byte, []int) {
 type DescribeClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node whose view to return, or 0 for the node called. The call is forwarded if that node is
-	// reachable. Older nodes answer for themselves instead, so check ResponseHeader.node_id.
+	// reachable.
 	NodeId uint32 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Omit `topics` from the response.
 	WithoutTopics bool `protobuf:"varint,2,opt,name=without_topics,json=withoutTopics,proto3" json:"without_topics,omitempty"`
@@ -263,8 +263,7 @@ type ClusterNode struct {
 	DiskLevel DiskLevel `protobuf:"varint,7,opt,name=disk_level,json=diskLevel,proto3,enum=raftmq.v1.DiskLevel" json:"disk_level,omitempty"`
 	// It is drained, or being drained: it gets nothing new.
 	Leaving bool `protobuf:"varint,8,opt,name=leaving,proto3" json:"leaving,omitempty"`
-	// The newest cluster version that the node supports, as of its registration. It is 0 if the
-	// responding node is too old to report it.
+	// The newest cluster version that the node supports, as of its registration.
 	MaxClusterVersion uint32 `protobuf:"varint,9,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -1162,10 +1161,8 @@ type DescribeClusterResponse struct {
 	ControllerNodeId uint32                 `protobuf:"varint,4,opt,name=controller_node_id,json=controllerNodeId,proto3" json:"controller_node_id,omitempty"`
 	ControllerEpoch  uint64                 `protobuf:"varint,5,opt,name=controller_epoch,json=controllerEpoch,proto3" json:"controller_epoch,omitempty"`
 	Topics           []*TopicInfo           `protobuf:"bytes,6,rep,name=topics,proto3" json:"topics,omitempty"`
-	// Unset if the responding node is too old to report it.
-	Version *ClusterVersion `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
-	// Unset if the responding node is too old to report it.
-	View *NodeView `protobuf:"bytes,8,opt,name=view,proto3" json:"view,omitempty"`
+	Version          *ClusterVersion        `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
+	View             *NodeView              `protobuf:"bytes,8,opt,name=view,proto3" json:"view,omitempty"`
 	// Nodes that an operator removed and has not added back.
 	RemovedNodeIds []uint32 `protobuf:"varint,9,rep,packed,name=removed_node_ids,json=removedNodeIds,proto3" json:"removed_node_ids,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -2415,7 +2412,7 @@ type MoveReplicaRequest struct {
 	// Only validate. Nothing is started, and the returned operation has no id.
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// All nodes that are to hold the partition, instead of `from_node_id` and `to_node_id`. Their
-	// number may differ from the present one. It needs cluster version 16.
+	// number may differ from the present one.
 	NodeIds       []uint32 `protobuf:"varint,6,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -62,7 +62,7 @@ type ClusterClient interface {
 	// Moves one replica of a partition from node to node, or reassigns all of them.
 	MoveReplica(ctx context.Context, in *MoveReplicaRequest, opts ...grpc.CallOption) (*MoveReplicaResponse, error)
 	// Adds or removes replicas until each partition of a topic has the given number. The topic's
-	// `min_in_sync_replicas` follows. It needs cluster version 16.
+	// `min_in_sync_replicas` follows.
 	ChangeReplicationFactor(ctx context.Context, in *ChangeReplicationFactorRequest, opts ...grpc.CallOption) (*ChangeReplicationFactorResponse, error)
 	// Replaces a node's lost disk with its new, empty one in every Raft group.
 	RepairNode(ctx context.Context, in *RepairNodeRequest, opts ...grpc.CallOption) (*RepairNodeResponse, error)
@@ -288,7 +288,7 @@ type ClusterServer interface {
 	// Moves one replica of a partition from node to node, or reassigns all of them.
 	MoveReplica(context.Context, *MoveReplicaRequest) (*MoveReplicaResponse, error)
 	// Adds or removes replicas until each partition of a topic has the given number. The topic's
-	// `min_in_sync_replicas` follows. It needs cluster version 16.
+	// `min_in_sync_replicas` follows.
 	ChangeReplicationFactor(context.Context, *ChangeReplicationFactorRequest) (*ChangeReplicationFactorResponse, error)
 	// Replaces a node's lost disk with its new, empty one in every Raft group.
 	RepairNode(context.Context, *RepairNodeRequest) (*RepairNodeResponse, error)

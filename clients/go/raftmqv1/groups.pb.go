@@ -38,7 +38,7 @@ const (
 	// By partition number and member id alone: the same members get the same partitions, whatever was before.
 	Assignor_ASSIGNOR_UNIFORM Assignor = 3
 	// Divides each topic into consecutive ranges, so that a member gets the same partition numbers of
-	// topics that have the same partition count and subscribers. It needs cluster version 15.
+	// topics that have the same partition count and subscribers.
 	Assignor_ASSIGNOR_RANGE Assignor = 4
 )
 

@@ -570,10 +570,10 @@ type MirroredPartition struct {
 	Error *Error `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	// As in the last ReportSourceRequest that the partition's current leader has received.
 	FailedGroups uint32 `protobuf:"varint,7,opt,name=failed_groups,json=failedGroups,proto3" json:"failed_groups,omitempty"`
-	// From the same request. It is unset if that had none, and in nodes of earlier releases.
+	// From the same request. It is unset if that had none.
 	Comparison *Comparison `protobuf:"bytes,8,opt,name=comparison,proto3" json:"comparison,omitempty"`
 	// Set instead of `comparison` while this leader has received no report: the last comparison that
-	// an earlier leader received. It needs cluster version 14.
+	// an earlier leader received.
 	InheritedComparison *Comparison `protobuf:"bytes,9,opt,name=inherited_comparison,json=inheritedComparison,proto3" json:"inherited_comparison,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache

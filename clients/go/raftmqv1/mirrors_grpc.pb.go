@@ -42,7 +42,7 @@ const (
 //
 // Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
 // `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-// rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+// rejects all other writes with TOPIC_READ_ONLY until it is promoted.
 type MirrorsClient interface {
 	// Appends records at their source offsets, or a gap, and waits for all in-sync replicas. Depth
 	// limits and `max_batch_bytes` do not apply, because the source has accepted the records.
@@ -53,10 +53,9 @@ type MirrorsClient interface {
 	ListQueuePages(ctx context.Context, in *ListQueuePagesRequest, opts ...grpc.CallOption) (*ListQueuePagesResponse, error)
 	// Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable.
 	ReadQueueRange(ctx context.Context, in *ReadQueueRangeRequest, opts ...grpc.CallOption) (*ReadQueueRangeResponse, error)
-	// Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14.
+	// Returns a fencing token for WriteQueueRange, and invalidates earlier ones.
 	BeginQueueCopy(ctx context.Context, in *BeginQueueCopyRequest, opts ...grpc.CallOption) (*BeginQueueCopyResponse, error)
-	// Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-	// cluster version 14.
+	// Gives the copied offsets of a range the state that they have in the source's queue group.
 	WriteQueueRange(ctx context.Context, in *WriteQueueRangeRequest, opts ...grpc.CallOption) (*WriteQueueRangeResponse, error)
 	// Returns how far each partition of a mirrored topic has been copied.
 	DescribeMirror(ctx context.Context, in *DescribeMirrorRequest, opts ...grpc.CallOption) (*DescribeMirrorResponse, error)
@@ -70,12 +69,12 @@ type MirrorsClient interface {
 	DescribeLineage(ctx context.Context, in *DescribeLineageRequest, opts ...grpc.CallOption) (*DescribeLineageResponse, error)
 	// Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
 	// only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-	// a transaction is open in the topic. Needs cluster version 14.
+	// a transaction is open in the topic.
 	DemoteTopic(ctx context.Context, in *DemoteTopicRequest, opts ...grpc.CallOption) (*DemoteTopicResponse, error)
 	// Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition.
 	DemotePartition(ctx context.Context, in *DemotePartitionRequest, opts ...grpc.CallOption) (*DemotePartitionResponse, error)
 	// Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-	// its name, settings, queue groups and bindings. Needs cluster version 14.
+	// its name, settings, queue groups and bindings.
 	ReplaceTopic(ctx context.Context, in *ReplaceTopicRequest, opts ...grpc.CallOption) (*ReplaceTopicResponse, error)
 	// Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
 	// record's sender or a dead letter's origin. A mirror calls this in its source.
@@ -249,7 +248,7 @@ func (c *mirrorsClient) SignRecords(ctx context.Context, in *SignRecordsRequest,
 //
 // Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
 // `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
-// rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+// rejects all other writes with TOPIC_READ_ONLY until it is promoted.
 type MirrorsServer interface {
 	// Appends records at their source offsets, or a gap, and waits for all in-sync replicas. Depth
 	// limits and `max_batch_bytes` do not apply, because the source has accepted the records.
@@ -260,10 +259,9 @@ type MirrorsServer interface {
 	ListQueuePages(context.Context, *ListQueuePagesRequest) (*ListQueuePagesResponse, error)
 	// Returns the unfinished messages and the dead letters in a range of offsets. The read is linearizable.
 	ReadQueueRange(context.Context, *ReadQueueRangeRequest) (*ReadQueueRangeResponse, error)
-	// Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14.
+	// Returns a fencing token for WriteQueueRange, and invalidates earlier ones.
 	BeginQueueCopy(context.Context, *BeginQueueCopyRequest) (*BeginQueueCopyResponse, error)
-	// Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-	// cluster version 14.
+	// Gives the copied offsets of a range the state that they have in the source's queue group.
 	WriteQueueRange(context.Context, *WriteQueueRangeRequest) (*WriteQueueRangeResponse, error)
 	// Returns how far each partition of a mirrored topic has been copied.
 	DescribeMirror(context.Context, *DescribeMirrorRequest) (*DescribeMirrorResponse, error)
@@ -277,12 +275,12 @@ type MirrorsServer interface {
 	DescribeLineage(context.Context, *DescribeLineageRequest) (*DescribeLineageResponse, error)
 	// Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
 	// only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-	// a transaction is open in the topic. Needs cluster version 14.
+	// a transaction is open in the topic.
 	DemoteTopic(context.Context, *DemoteTopicRequest) (*DemoteTopicResponse, error)
 	// Makes a partition reject all writers but a mirror. DemoteTopic calls this for every partition.
 	DemotePartition(context.Context, *DemotePartitionRequest) (*DemotePartitionResponse, error)
 	// Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-	// its name, settings, queue groups and bindings. Needs cluster version 14.
+	// its name, settings, queue groups and bindings.
 	ReplaceTopic(context.Context, *ReplaceTopicRequest) (*ReplaceTopicResponse, error)
 	// Finds the seals that this cluster has made. A seal is a header with which a node vouches for a
 	// record's sender or a dead letter's origin. A mirror calls this in its source.

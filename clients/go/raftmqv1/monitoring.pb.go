@@ -131,7 +131,7 @@ func (ActivityOrder) EnumDescriptor() ([]byte, []int) {
 type GroupProgress int32
 
 const (
-	// Its lag has not been measured, or its coordinator is too old to report progress.
+	// Its lag has not been measured.
 	GroupProgress_GROUP_PROGRESS_UNSPECIFIED GroupProgress = 0
 	// No members, and nothing to read.
 	GroupProgress_GROUP_PROGRESS_IDLE     GroupProgress = 1

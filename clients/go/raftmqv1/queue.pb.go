@@ -1311,8 +1311,7 @@ type ReceiveResponse struct {
 	// + `lease` after the request was sent. Do not count from the response's arrival, which
 	// overestimates the lease.
 	Waited *durationpb.Duration `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
-	// The results for `acks`, by position. It is absent if there were none, or if an older node
-	// ignored them.
+	// The results for `acks`, by position. It is absent if there were none.
 	Acked *AckResponse `protobuf:"bytes,5,opt,name=acked,proto3" json:"acked,omitempty"`
 	// Messages that are ready in the partition after these were leased, unseen ones included.
 	Ready uint64 `protobuf:"varint,6,opt,name=ready,proto3" json:"ready,omitempty"`
@@ -4651,7 +4650,7 @@ type SeekGroupRequest struct {
 	// As in RedriveRequest.
 	TopicId uint64 `protobuf:"varint,8,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// Forget the ids (ProduceRequest.record_ids) of the records before the new position, so that the
-	// same ids are accepted again. This affects the whole partition. Needs cluster version 13.
+	// same ids are accepted again. This affects the whole partition.
 	ForgetRecordIds bool `protobuf:"varint,9,opt,name=forget_record_ids,json=forgetRecordIds,proto3" json:"forget_record_ids,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -5291,7 +5290,7 @@ type TemporaryQueue struct {
 	// Number of messages waiting for a consumer. `ready_bytes` is the size of their bodies.
 	Ready      uint64 `protobuf:"varint,6,opt,name=ready,proto3" json:"ready,omitempty"`
 	ReadyBytes uint64 `protobuf:"varint,7,opt,name=ready_bytes,json=readyBytes,proto3" json:"ready_bytes,omitempty"`
-	// The name of the queue's virtual host. Earlier releases leave it empty, which means "/".
+	// The name of the queue's virtual host.
 	Vhost         string `protobuf:"bytes,70,opt,name=vhost,proto3" json:"vhost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -647,7 +647,7 @@ type Record struct {
 	// `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
 	// like seconds or durations are rejected. `priority` is 0 to 255. Higher priorities are delivered
 	// first among a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not
-	// flag priorities. Before cluster version 13, priorities above 9 count as 9.
+	// flag priorities.
 	DeliverAtMs int64  `protobuf:"varint,6,opt,name=deliver_at_ms,json=deliverAtMs,proto3" json:"deliver_at_ms,omitempty"`
 	ExpiresAtMs int64  `protobuf:"varint,7,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	Priority    uint32 `protobuf:"varint,8,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -834,7 +834,7 @@ type BatchHeader struct {
 	// batch by it, and treats all from 9 on alike.
 	Priority uint32 `protobuf:"varint,12,opt,name=priority,proto3" json:"priority,omitempty"`
 	// For CODEC_KAFKA: set `Header.no_value` and `Record.kafka_timestamp_ms` when the records are
-	// converted. The Kafka listener sets this from cluster version 13 on.
+	// converted. The Kafka listener sets this.
 	KeepsNulls bool `protobuf:"varint,15,opt,name=keeps_nulls,json=keepsNulls,proto3" json:"keeps_nulls,omitempty"`
 	// In a mirrored topic, the end of the source partition when the batch was copied.
 	SourceEndOffset uint64 `protobuf:"varint,90,opt,name=source_end_offset,json=sourceEndOffset,proto3" json:"source_end_offset,omitempty"`

@@ -71,13 +71,11 @@ class _ClusterViewCollector:
             raise described
         self._metadata.image.check_cluster(described.header.cluster_id)
         answered = described.header.node_id
-        if node not in (0, answered):
-            return f"node {answered} can reach it, but is too old to forward the request"
         if not node:
             self.channels[answered] = channel
         self.views[answered] = protobuf_conversion.cluster(described)
-        if isinstance(listed, BaseException) or listed.header.node_id != answered:
-            self.replicas[answered] = None  # a node that is too old to forward the request responded itself
+        if isinstance(listed, BaseException):
+            self.replicas[answered] = None
         else:
             self.replicas[answered] = tuple(map(protobuf_conversion.replica, listed.replicas))
         return ""
@@ -316,7 +314,7 @@ class Cluster(AdminApiBase):
     ) -> OperationDescription:
         """Add or remove replicas until each partition of a topic has `replication_factor` of them.
 
-        The topic's `min_in_sync_replicas` follows. Raises UnknownTopic, PreconditionFailed and ClusterTooOld.
+        The topic's `min_in_sync_replicas` follows. Raises UnknownTopic and PreconditionFailed.
         """
         request = validating_constructor(cluster_pb2.ChangeReplicationFactorRequest)(
             topic=topic, replication_factor=replication_factor, validate_only=validate_only

@@ -556,7 +556,7 @@ class Queues(AdminApiBase):
     ) -> int:
         """Discard the queue group's messages, except those in flight and dead letters, and return their number.
 
-        The records stay in the topic. An empty `partitions` selects all. Raises UnknownQueueGroup, ClusterTooOld, and
+        The records stay in the topic. An empty `partitions` selects all. Raises UnknownQueueGroup, and
         the error of a partition that failed, in which case others may have been purged.
         """
         request = validating_constructor(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
@@ -646,7 +646,7 @@ def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
     """Convert settings to their protobuf message. Raises InvalidArgument, naming the setting."""
     message = queue_pb2.QueueGroupSettings()
     for setting in QUEUE_GROUP_SETTINGS:
-        if setting.low and getattr(settings, setting.name) == 0:  # older releases interpret 0 as the default
+        if setting.low and getattr(settings, setting.name) == 0:  # a node would take that for the default
             text = f"{setting.name} must be greater than 0; its default is {setting.default}"
             raise InvalidArgument(text, field=f"settings.{setting.name}")
     QUEUE_GROUP_SETTINGS.write(

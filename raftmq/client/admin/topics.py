@@ -17,7 +17,7 @@ from raftmq.client.retry import may_retry_read
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.settings_schema import Value
-from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
+from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, MoreTopicSettings, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
@@ -152,12 +152,6 @@ class Admin(RuleAdmin, VirtualHostAdmin):
                 raise
             await self._router.refresh_quietly()
             return await self._router.metadata.topic(name)
-        if not response.metadata_version and (queue_groups or unused_ms or amqp_settings):
-            raise ClusterTooOld(
-                f"the responding node runs an older release, which creates topic {name} without queue_groups, "
-                "unused_ms and amqp_settings: upgrade the cluster first",
-                outcome=Outcome.NOT_APPLIED if validate_only else Outcome.APPLIED,
-            )
         if not validate_only and not self._router.metadata.learn(name, response.topic, response.metadata_version):
             await self._router.refresh_quietly()
         return protobuf_conversion.topic(response.topic)

@@ -28,7 +28,7 @@ class VirtualHostAdmin(AdminApiBase):
     """Manages virtual hosts, which are separate namespaces for the queues and exchanges of AMQP clients."""
 
     async def create_virtual_host(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Create a virtual host, unless it exists. Raises InvalidArgument, or ClusterTooOld during an upgrade."""
+        """Create a virtual host, unless it exists. Raises InvalidArgument."""
         request = validating_constructor(admin_pb2.CreateVirtualHostRequest)(name=name)
         await self._write(rpc_methods.CREATE_VIRTUAL_HOST, request, timeout_ms)
 
@@ -37,7 +37,7 @@ class VirtualHostAdmin(AdminApiBase):
     ) -> None:
         """Set the type, "classic" or "quorum", of durable queues that AMQP clients declare without ``x-queue-type``.
 
-        Existing queues keep their type. Raises InvalidArgument, NotFound, or ClusterTooOld during an upgrade.
+        Existing queues keep their type. Raises InvalidArgument or NotFound.
         """
         request = validating_constructor(admin_pb2.AlterVirtualHostRequest)(
             name=name, default_queue_type=default_queue_type

@@ -18,7 +18,7 @@ from raftmq.client.retry import may_retry_read
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, PartitionOffsets, TopicDescription
 from raftmq.common import rpc_methods
-from raftmq.errors import InternalError, InvalidArgument, Unimplemented, UnknownPartition, UnknownTopic
+from raftmq.errors import InternalError, InvalidArgument, UnknownPartition, UnknownTopic
 from raftmq.v1 import broker_pb2
 
 ATTEMPT_TIMEOUT_MS = 5_000
@@ -387,9 +387,5 @@ class Consumer:
 
 
 def _offset_found_by_time(offsets: PartitionOffsets) -> int:
-    """Return the offset that a lookup by timestamp found. Raises Unimplemented if the leader is too old for such
-    lookups.
-    """
-    if offsets.offset_appended_at is None:
-        raise Unimplemented("the partition's leader runs a release that does not support lookups by time")
+    assert offsets.offset_appended_at is not None, "the request has named a time"
     return offsets.offset_appended_at

@@ -3,8 +3,8 @@
 A stream is reused like an HTTP keep-alive connection. It carries one request at a time, and an error, a timeout or a
 cancellation ends it. So a request has the same results on a stream as in a unary call.
 
-A stream is opened only after the node has offered it in a response that left messages in the queue. Long polls, and all
-requests to nodes of older releases, are unary calls.
+A stream is opened only after the node has offered it in a response that left messages in the queue. Long polls are
+unary calls.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
-
-import grpc.aio
 
 from raftmq.client.net.login import Metadata
 from raftmq.common import grpc_status
@@ -63,8 +61,9 @@ class ReceiveStreams:
         """Send `request`, and return its response. Raises AioRpcError or RaftmqError."""
         key = (request.topic, request.group, request.worker, request.partition)
         stream = None if request.max_wait.ByteSize() else self._take_idle_stream(key, metadata)
-        response = None if stream is None else await self._send_and_receive(stream, request, timeout)
-        if response is None:
+        if stream is not None:
+            response = await self._send_and_receive(stream, request, timeout)
+        else:
             response = await self._receive(request, timeout=timeout, metadata=metadata)
             stream = _Stream(metadata) if response.ready else None
         if stream is not None:
@@ -88,8 +87,7 @@ class ReceiveStreams:
 
     async def _send_and_receive(
         self, stream: _Stream, request: queue_pb2.ReceiveRequest, timeout_s: float
-    ) -> queue_pb2.ReceiveResponse | None:
-        """Send `request` on `stream`. Return None if the node runs an older release, which rejects it."""
+    ) -> queue_pb2.ReceiveResponse:
         message = queue_pb2.WorkRequest(receive_timeout_ms=max(1, int(timeout_s * 1000)))
         message.subscription.CopyFrom(request)
         if stream.call is None:
@@ -103,10 +101,8 @@ class ReceiveStreams:
             stream.close()
             self._avoid_until = asyncio.get_running_loop().time() + AVOID_S
             raise grpc_status.timeout_error("timed out waiting for a response") from None
-        except BaseException as error:
+        except BaseException:
             stream.close()
-            if _is_from_older_release(error):
-                return None
             raise
         if not isinstance(response, queue_pb2.WorkResponse):
             raise grpc_status.stream_closed_error()
@@ -135,13 +131,3 @@ class ReceiveStreams:
         self._idle_close_timer = (
             asyncio.get_running_loop().call_later(IDLE_S, self._close_unused) if self._idle_streams else None
         )
-
-
-def _is_from_older_release(error: BaseException) -> bool:
-    """Return whether a node took the request for an invalid subscription, as after it was restarted with an older
-    release.
-    """
-    if not isinstance(error, grpc.aio.AioRpcError):
-        return False
-    trailers: Any = error.trailing_metadata() or ()
-    return (grpc_status.FIELD_TRAILER, "subscription.attempt_id") in tuple(trailers)

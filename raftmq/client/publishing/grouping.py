@@ -14,7 +14,7 @@ from typing import Any, cast
 from raftmq.client.net.router import HasHeader, Router
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
-from raftmq.errors import Outcome, RaftmqError, Unavailable, Unimplemented
+from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.v1 import broker_pb2, exchanges_pb2
 
 Request = exchanges_pb2.PublishRequest | broker_pb2.ProduceRequest
@@ -141,8 +141,7 @@ class GroupingSender:
     def _pause_after(self, error: RaftmqError) -> Unavailable:
         """Return the error that makes each caller retry alone, which also renews a session that has expired."""
         self._paused_until = asyncio.get_running_loop().time() + PAUSE_S
-        outcome = Outcome.NOT_APPLIED if isinstance(error, Unimplemented) else error.outcome
-        return Unavailable(f"several publishes could not be sent in one call: {error.message}", outcome=outcome)
+        return Unavailable(f"several publishes could not be sent in one call: {error.message}", outcome=error.outcome)
 
     async def _call(self, group: _Group, members: list[_Waiter]) -> None:
         timeout_ms = _ms_until(min(waiter.deadline for waiter in members))

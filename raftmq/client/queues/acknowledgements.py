@@ -170,8 +170,6 @@ class Settler:
         self._ack_batch: _AckBatch | None = None
         self._is_send_scheduled = False
         self._calls: set[asyncio.Task[None]] = set()
-        self._may_piggyback_acks = True
-        """Whether acknowledgements are piggybacked on polls. This stops once a node ignores them."""
         self._is_polling = False
         """Whether a poll that does not wait for messages is in flight, so that the next one is likely to follow
         soon."""
@@ -299,8 +297,6 @@ class Settler:
 
         The caller must pass them to `report_ack_results` or `requeue_acks`.
         """
-        if not self._may_piggyback_acks:
-            return []
         self._is_polling = True
         acks = [
             pending for pending in self._pending_settlements if pending.options == _ACK and not pending.processed_key
@@ -311,16 +307,10 @@ class Settler:
         return acks
 
     def report_ack_results(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
-        """Report the results of the acknowledgements that were sent along with a Receive request.
-
-        If the node runs an older release that ignored them, send them again in a request of their own.
-        """
+        """Report the results of the acknowledgements that were sent along with a Receive request."""
         self._end_poll_wait()
-        if response.HasField("acked"):
+        if messages:
             _dispatch_settle_results(messages, response.acked, doubtful=False)
-        elif messages:
-            self._may_piggyback_acks = False
-            self.requeue_acks(messages)
 
     def requeue_acks(self, messages: Sequence[PendingSettle]) -> None:
         """Requeue the acknowledgements that were piggybacked on a failed Receive request, to be sent in a request of

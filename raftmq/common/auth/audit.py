@@ -72,18 +72,11 @@ class AuditLog:
         self,
         directory: Path,
         node: int,
-        may_write: Callable[[], bool] = lambda: True,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """Open the audit log in `directory`.
-
-        ``may_write`` returns False while the node may still be downgraded, because older releases reject a data
-        directory that contains audit log files.
-        """
         self.dropped = 0
         """The number of lines that were dropped because the disk did not keep up."""
         self._node = node
-        self._may_write = may_write
         self._now = now
         self._current_second = 0
         self._denials_by_caller: dict[str, int] = {}
@@ -136,8 +129,6 @@ class AuditLog:
         self._file.close()
 
     def _write(self, event: AuditEvent) -> None:
-        if not self._may_write():
-            return
         line = {
             "time": self._now().isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "node": self._node,

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 
 from raftmq.common.auth.principals import Caller
-from raftmq.errors import ClusterTooOld, NotReady, PermissionDenied
+from raftmq.errors import NotReady, PermissionDenied
 
 NUMBER_BITS = 36
 MARK_BITS = 17
@@ -43,14 +43,10 @@ class ProducerOwners:
 
         `first` is the start of a range of ids. The tag is derived from the user name and the cluster secret.
 
-        If the cluster version is too old to have a secret, `first` is returned unchanged. Raises the errors of
-        ``Controller.ensure_secret``.
+        Raises the errors of ``Controller.ensure_secret``.
         """
         if not self._secret():
-            try:
-                await self._ensure_secret(TIMEOUT_MS)
-            except ClusterTooOld:
-                return first
+            await self._ensure_secret(TIMEOUT_MS)
         return self._cached_owner_tag(caller.name) << NUMBER_BITS | first
 
     def check(self, caller: Caller, producer_id: int, field: str) -> None:

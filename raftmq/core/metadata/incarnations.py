@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftmq.core.metadata.image import MetadataImage
 
 INCARNATIONS = 14
-"""The first cluster version with incarnations. It is not in ``feature_gates``, which imports the metadata image."""
+"""The first cluster version with incarnations. Older entries replay without them."""
 
 
 def next_incarnation(image: MetadataImage) -> int:

@@ -6,16 +6,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftmq.core.metadata.events import Event, MirrorSourceSet, TopicPromoted
+from raftmq.core.metadata.events import Event, TopicPromoted
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import NotReady, PreconditionFailed, UnknownTopic
 
 
-def promote_topic(
-    image: MetadataImage, topic_id: int, epoch: int, end_offsets: Sequence[int], *, records_lineage: bool
-) -> list[Event]:
+def promote_topic(image: MetadataImage, topic_id: int, epoch: int, end_offsets: Sequence[int]) -> list[Event]:
     """Make a mirrored topic writable. `end_offsets` has the end of each partition that was fenced in `epoch`, and must
-    cover all of them. `records_lineage` needs the cluster version FAILBACK.
+    cover all of them.
 
     Raises UnknownTopic, NotReady if the mirror has added a partition that is not fenced, and PreconditionFailed if the
     topic was promoted and demoted meanwhile.
@@ -33,4 +31,4 @@ def promote_topic(
         raise NotReady(
             f"partitions were added to mirrored topic {topic.name} during its promotion to a writable topic: try again"
         )
-    return [TopicPromoted(topic_id, tuple(end_offsets)) if records_lineage else MirrorSourceSet(topic_id, "")]
+    return [TopicPromoted(topic_id, tuple(end_offsets))]

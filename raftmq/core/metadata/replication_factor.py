@@ -21,7 +21,6 @@ from raftmq.core.metadata.cluster_operations import (
 )
 from raftmq.core.metadata.events import Event, MoveBegun, OperationKind
 from raftmq.core.metadata.image import (
-    REPLICATION_FACTORS,
     MetadataImage,
     NodeLoad,
     OperationRecord,
@@ -70,7 +69,7 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
 
 def grow_internal_topics(image: MetadataImage, factor: int, wall_ms: int) -> list[Event]:
     """Start raising the replication factor of the internal topics to `factor`, if the cluster has enough nodes."""
-    if image.cluster_version < REPLICATION_FACTORS or image.hosts < factor:
+    if image.hosts < factor:
         return []
     events: list[Event] = []
     for topic in filter(None, map(image.topics.get, INTERNAL_TOPICS.values())):

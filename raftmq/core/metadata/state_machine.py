@@ -1,8 +1,7 @@
 """The controller's state machine, which applies the committed metadata log (Raft group 0) to the metadata image.
 
 From cluster version 13 on, the image is stored as rows (``snapshot_codec.py``) and the log is truncated, so a node
-starts from the rows. Before that version nothing is stored and the whole log is kept, because a node may still be
-downgraded to a release that replays the log from its first entry.
+starts from the rows. Older data has no rows, and its whole log is replayed.
 """
 
 from __future__ import annotations
@@ -12,12 +11,13 @@ from collections.abc import Iterable
 from raftmq.common.ids import LogIndex, WallMs
 from raftmq.core.metadata import events, snapshot_codec
 from raftmq.core.metadata.events import Event
-from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.state_machine import PoisonEntry, StateKind, StateMachine, poison_entry_error
 from raftmq.internal.v1 import storage_pb2
+
+METADATA_SNAPSHOTS = 13
 
 
 class MetadataMachine(StateMachine):

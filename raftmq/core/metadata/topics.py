@@ -28,7 +28,6 @@ from raftmq.core.metadata.events import (
     TopicCreated,
     TopicDeleted,
 )
-from raftmq.core.metadata.feature_gates import NEW_CLUSTER
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.min_in_sync import drop_stale_requested_value
 from raftmq.core.metadata.placement import (
@@ -157,7 +156,7 @@ def create_topic(
     is_default = not request.replication_factor
     settings = with_defaults(request.settings, policy, replicas, policy.min_in_sync_replicas if is_default else 0)
     if request.takes_default_retention and policy.retention_ms:
-        if not NEW_CLUSTER < image.cluster_version < TOPIC_SETTINGS["keeps_unfinished"].since:
+        if image.cluster_version >= TOPIC_SETTINGS["keeps_unfinished"].since:
             settings = replace(settings, retention_ms=policy.retention_ms, keeps_unfinished=True)
         elif not request.queue_groups:
             settings = replace(settings, retention_ms=policy.retention_ms)

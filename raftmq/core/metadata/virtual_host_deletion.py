@@ -9,7 +9,6 @@ from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import ExchangeDeleted
-from raftmq.core.metadata.feature_gates import VIRTUAL_HOST_ACLS
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicyDeleted
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
@@ -43,7 +42,7 @@ def delete_virtual_host(image: MetadataImage, name: str, *, force: bool) -> list
         *map(ExchangeDeleted, exchanges),
         *map(TopicDeleted, topics),
         *policies,
-        *(_delete_vhost_acl_rules(image.rules, vhost) if image.cluster_version >= VIRTUAL_HOST_ACLS else ()),
+        *_delete_vhost_acl_rules(image.rules, vhost),
         virtual_hosts.VirtualHostDeleted(name),
     ]
 

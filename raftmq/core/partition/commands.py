@@ -48,30 +48,28 @@ RULES_VERSION = 6
 RESERVE_VERSION = 7
 """Queue commands that acknowledge messages in a transaction, or hide transaction markers and aborted records."""
 COMPACT_COMMAND_VERSION = 7
-"""The version of `CompactCommand`. Leaders may propose it from cluster version ``metadata.feature_gates.COMPACTION``
-on."""
+"""The version of `CompactCommand`."""
 SWEEP_VERSION = 8
 """Queue commands that sweep records, release them undelivered, grant them in runs or give them their own deadlines, and
-the group settings that came with these features. Allowed from ``metadata.feature_gates.SWEEPS`` on.
+the group settings that came with these features.
 """
 TIMED_VERSION = 9
-"""Queue commands that make a group record first delivery times. Allowed from ``feature_gates.FIRST_DELIVERIES`` on."""
+"""Queue commands that make a group record first delivery times."""
 DUE_VERSION = 10
 """Queue commands that need ``queues.settings.DUE_RULES``, have priorities above 9 or the sizes of values, or forget
-record ids. Allowed from ``feature_gates.DUE_TIMES`` on.
+record ids.
 """
 MIRROR_VERSION = 10
 """`FenceMirrorCommand`, and queue commands that skip a gap. Only the partitions of mirrored topics get them."""
 PAGE_VERSION = 11
-"""The version of `PageStateCommand`. Allowed from ``metadata.feature_gates.PAGED_STATE`` on."""
+"""The version of `PageStateCommand`."""
 ALIGN_VERSION = 11
-"""Queue commands with an `AlignWithMirrorSource`. Allowed from ``metadata.feature_gates.MIRRORED_QUEUES`` on."""
+"""Queue commands with an `AlignWithMirrorSource`."""
 DEMOTE_VERSION = 12
-"""`DemoteCommand`, `MirrorDivergenceCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from
-``metadata.feature_gates.FAILBACK`` on.
+"""`DemoteCommand`, `MirrorDivergenceCommand`, and a `FenceMirrorCommand` with an epoch.
 """
 TIER_VERSION = 13
-"""Every `TierCommand`. They follow only from the topic setting `tiered`, which needs cluster version 14."""
+"""Every `TierCommand`. They follow only from the topic setting `tiered`."""
 SHARE_VERSION = 14
 """Queue commands that configure a share group. They follow only from the setting `kind`, of cluster version 16."""
 WHOLE_LOG_VERSION = 15

@@ -312,7 +312,7 @@ class BackupJob:
         without a result become `Gone` or `Unreadable`.
         """
         log_ends: Mapping[int, tuple[int, bytes]] = {}
-        with suppress(RaftmqError):  # Older nodes lack the method. Other errors recur in the separate requests.
+        with suppress(RaftmqError):  # An error recurs in the separate requests.
             log_ends = await self.source.log_ends([task.group for task in stage])
         ends = await for_each_limited(
             stage, lambda task: self._find_log_end(task, log_ends.get(task.group)), ENDS_AT_ONCE

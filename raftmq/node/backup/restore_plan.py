@@ -18,7 +18,7 @@ from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
 from raftmq.core.metadata.acl_enforcement import AclEnforcementSet
 from raftmq.core.metadata.events import Event, OperationKind
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, PROCESSES
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.placement import Candidate, place_replicas
 from raftmq.core.raft.membership import majority
@@ -82,8 +82,6 @@ def plan(
     story = _EventLog(image)
     for topic in gone:
         story.add(events.TopicDeleted(topic.topic_id))
-    if len(disks) > len(cluster.nodes) and image.cluster_version < PROCESSES:
-        story.add(events.ClusterVersionRaised(PROCESSES))  # older releases cannot read the registration of a process
     _cancel_running_operations(story, wall_ms)
     _replace_nodes(story, cluster, disks, wall_ms)
     _assign_replicas(story, cluster, disks)

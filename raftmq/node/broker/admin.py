@@ -14,8 +14,6 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
-from raftmq.core.metadata.cross_protocol_queues import must_keep_topic
-from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS, TIERED_STORAGE
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic, is_sqs_fifo
 from raftmq.errors import InvalidArgument, PreconditionFailed
@@ -54,24 +52,12 @@ class AdminService:
     def entries(self) -> list[MethodHandler]:
         create = controller_handler(rpc_methods.CREATE_TOPIC, self.create_topic, _timeout_ms, name="topic")
         alter = controller_handler(rpc_methods.ALTER_TOPIC, self.alter_topic, _alter_limit_ms, name="topic")
-        delete = controller_handler(rpc_methods.DELETE_TOPIC, self.delete_topic, name="topic")
-        create = self._view.require_controller_version(
-            create, AMQP, lambda new: new.queue_groups or _uses_version_11_settings(new)
-        )
-        alter = self._view.require_controller_version(alter, AMQP, _uses_version_11_settings)
-        create = self._view.require_controller_version(create, REPLICA_ASSIGNMENTS, _replica_assignments)
-        create = self._view.require_controller_version(create, MIRRORS, lambda request: request.mirror_source)
-        create = self._view.require_controller_version(create, TIERED_STORAGE, lambda request: request.tiered)
-        alter = self._view.require_controller_version(alter, TIERED_STORAGE, lambda request: request.tiered)
         keeps_unfinished = TOPIC_SETTINGS["keeps_unfinished"].since
-        create = self._view.require_controller_version(create, keeps_unfinished, attrgetter("keeps_unfinished"))
-        alter = self._view.require_controller_version(alter, keeps_unfinished, attrgetter("keeps_unfinished"))
-        alter = self._view.require_controller_version(alter, REPLICA_ASSIGNMENTS, _replica_assignments)
         return [
-            self._view.require_controller_version(create, SQS, lambda request: request.sqs_settings),
+            self._view.require_controller_version(create, keeps_unfinished, attrgetter("keeps_unfinished")),
             unary(rpc_methods.CREATE_TOPICS, self.create_topics),
-            self._view.require_controller_version(alter, SQS, lambda request: request.sqs_settings),
-            self._view.require_controller_version(delete, SHARED_QUEUES, self._is_topic_kept_on_delete),
+            self._view.require_controller_version(alter, keeps_unfinished, attrgetter("keeps_unfinished")),
+            controller_handler(rpc_methods.DELETE_TOPIC, self.delete_topic, name="topic"),
             unary(rpc_methods.LIST_TOPICS, self.list_topics),
             unary(rpc_methods.DESCRIBE_TOPIC, self.describe_topic, target=self._route_describe_topic),
             unary(rpc_methods.DELETE_RECORDS, self.delete_records, target=self._route_delete_records),
@@ -188,10 +174,6 @@ class AdminService:
                     field="partitions",
                 )
 
-    def _is_topic_kept_on_delete(self, request: admin_pb2.DeleteTopicRequest) -> bool:
-        image = self._view.image
-        return request.name in image.topics and must_keep_topic(image, image.topics[request.name], request.protocol)
-
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
@@ -283,11 +265,6 @@ def _replica_assignments(
     request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest,
 ) -> Sequence[Sequence[int]]:
     return tuple(tuple(assignment.node_ids) for assignment in request.assignments)
-
-
-def _uses_version_11_settings(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
-    """Return whether the request sets AMQP queue settings or an idle expiry, which need cluster version 11."""
-    return bool(request.amqp_settings or request.unused.ByteSize())
 
 
 def _parse_queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:

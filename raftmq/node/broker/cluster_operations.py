@@ -8,10 +8,9 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
-from raftmq.core.metadata.feature_gates import PLACEHOLDERS
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord, existing_replicas
 from raftmq.core.metadata.move_estimates import MoveEstimate
-from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, PreconditionFailed, UnknownPartition
+from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, UnknownPartition
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -167,8 +166,6 @@ class OperationService:
         partition = self._view.partition(self._view.topic(request.topic), request.partition)
         if not request.first_offset <= request.last_offset < NUMBER_MAX:
             raise InvalidArgument("must be an offset, and not below first_offset", field="last_offset")
-        if (version := self._view.image.cluster_version) < PLACEHOLDERS:
-            raise ClusterTooOld(f"giving up records needs cluster version {PLACEHOLDERS}, not {version}")
         offsets = range(request.first_offset, request.last_offset + 1)
         if not (
             given_up := await self._repairer.abandon_lost_records(partition.group, _replica_nodes(partition), offsets)

@@ -9,8 +9,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.exchanges import RouteHop
 from raftmq.core.metadata import exchanges as decisions
-from raftmq.core.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord
-from raftmq.core.metadata.feature_gates import AMQP, SQS
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import (
     InvalidArgument,
@@ -40,20 +39,10 @@ class ExchangeService:
         self._publish_method = publishing
 
     def entries(self) -> list[MethodHandler]:
-        declare = self._view.require_controller_version(
-            controller_handler(rpc_methods.DECLARE_EXCHANGE, self.declare_exchange, name="exchange"),
-            SQS,
-            lambda request: request.HasField("replaced_label") or request.label.startswith(SNS),
-        )
-        bind = self._view.require_controller_version(
-            controller_handler(rpc_methods.BIND, self.bind, exchange="exchange"),
-            SQS,
-            lambda request: request.HasField("replaced") or request.binding.label.startswith(SNS),
-        )
         return [
-            self._view.require_controller_version(declare, AMQP, lambda request: request.label),
+            controller_handler(rpc_methods.DECLARE_EXCHANGE, self.declare_exchange, name="exchange"),
             controller_handler(rpc_methods.DELETE_EXCHANGE, self.delete_exchange, name="exchange"),
-            self._view.require_controller_version(bind, AMQP, lambda request: request.binding.label),
+            controller_handler(rpc_methods.BIND, self.bind, exchange="exchange"),
             controller_handler(rpc_methods.UNBIND, self.unbind, exchange="exchange"),
             unary(rpc_methods.LIST_EXCHANGES, self.list_exchanges),
             unary(rpc_methods.TRACE_ROUTE, self.trace_route),

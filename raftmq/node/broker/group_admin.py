@@ -14,7 +14,6 @@ from raftmq.core.consumer_groups.classic_assignments import assignments_of
 from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_members_to_proto
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
-from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.errors import GroupNotEmpty, InvalidArgument, MessageTooLarge, RaftmqError
 from raftmq.node.broker import groups
@@ -382,7 +381,7 @@ class GroupAdminService:
         machine = await self._coordinator.linearizable_state(raft_group, context.cap_to_remaining(LIMIT_MS))
         group = machine.groups.get(request.group)
         unread_in = 0
-        if group is not None and group.size and self._view.image.cluster_version >= OFFSETS_LEFT:
+        if group is not None and group.size:
             if group.uses_topic(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
                     f"members of consumer group {group.name} read topic {topic.name}: stop them first", field="group"

@@ -15,7 +15,6 @@ from raftmq.common.auth.acl_rules import is_valid_group_name
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
-from raftmq.core.metadata.feature_gates import FORWARDED_COMMITS, RANGE_ASSIGNOR, REWIND
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.metadata.validation import BROKER_NAME
 from raftmq.core.records.batch import partition_for_key
@@ -320,8 +319,6 @@ class GroupService:
         if not self._view.controller.is_current():
             expect_known_topics(request, ids)
         beat = to_member_heartbeat(request, ids)
-        if beat.assignor is Assignor.RANGE:
-            self._view.expect_cluster_version(RANGE_ASSIGNOR, "assignor")
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
         standing = await self._coordinator.heartbeat(
             raft_group, request.group, beat, wait_ms, context.cap_to_remaining(LIMIT_MS)
@@ -399,10 +396,9 @@ class GroupService:
         context: CallContext,
     ) -> list[RaftmqError | None]:
         """Commit the offsets and return an error or None for each."""
-        rewind = request.rewind and self._view.image.cluster_version >= REWIND
-        commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
+        commit = Commit(request.member_id, request.member_epoch, wanted, request.rewind)
         if not request.HasField("transaction"):
-            if request.member_id and not rewind and self._view.image.cluster_version >= FORWARDED_COMMITS:
+            if request.member_id and not request.rewind:
                 group = self._coordinator.machine(raft_group).groups.get(request.group)
                 commit = replace(commit, forbids_rewind=group is not None and group.classic is not None)
             return await self._coordinator.change(raft_group, request.group, commit, context.cap_to_remaining(LIMIT_MS))

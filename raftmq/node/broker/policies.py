@@ -10,7 +10,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.common.protobuf_conversion import from_message
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.core.metadata import feature_gates, policies
+from raftmq.core.metadata import policies
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.method_table import (
@@ -32,15 +32,9 @@ class PolicyMethods:
         self._rollout = rollout
 
     def entries(self) -> list[MethodHandler]:
-        changes = (
+        return [
             unary(rpc_methods.SET_POLICY, self.set_policy, target=_route_set_policy),
             controller_handler(rpc_methods.DELETE_POLICY, self.delete_policy, name="policy"),
-        )
-        return [
-            *(
-                self._view.require_controller_version(change, feature_gates.POLICIES, lambda _: True)
-                for change in changes
-            ),
             unary(rpc_methods.LIST_POLICIES, self.list_policies),
         ]
 

@@ -20,7 +20,6 @@ from random import Random
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.errors import (
     DataLoss,
@@ -204,9 +203,6 @@ class PollMethod:
             except UnknownTopic, NotReady:
                 continue  # just deleted, or just created and not yet known to this node
 
-        # older nodes do not report the last stable offset
-        is_told = self._view.image.cluster_version >= TRANSACTIONS
-
         def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
             positions = []
             for part, answer in answers:
@@ -215,8 +211,7 @@ class PollMethod:
                 for partition in () if isinstance(answer, RaftmqError) else answer.partitions:
                     start = starts.get((topic, partition.partition), partition.group_start_offset)
                     offset = max(start, partition.log_start_offset)
-                    end = partition.last_stable_offset if is_told else partition.high_watermark
-                    has_more = not end <= offset <= partition.high_watermark
+                    has_more = not partition.last_stable_offset <= offset <= partition.high_watermark
                     positions.append(
                         ReadPosition(topic, topic_id, partition.partition, offset, has_more, offset - start)
                     )

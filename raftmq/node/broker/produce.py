@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, PartitionId
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.feature_gates import BATCH_PARTS, KAFKA_SEQUENCES, RECORD_IDS, REPEATABLE_DELAYS
+from raftmq.core.metadata.feature_gates import BATCH_PARTS, REPEATABLE_DELAYS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.records.batch import (
     HEADER_BYTES,
@@ -105,9 +105,7 @@ class ProduceMethod:
         _check_request_fields(request, topic)
         acks_of(request)
         timeout_ms = self._read_timeout_ms(request)
-        if request.record_ids:
-            self._view.expect_cluster_version(RECORD_IDS)
-        elif request.parts:
+        if request.parts:
             self._view.expect_cluster_version(BATCH_PARTS, "parts")
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
@@ -200,8 +198,7 @@ class ProduceMethod:
             records = _batch_of_parts(request, topic, limits) if request.parts else _checked_batch_of(request, topic)
             records = with_delays(records, request.delays_ms, self._view.image.cluster_version)
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
-                cluster_version = self._view.image.cluster_version
-                records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
+                records = with_kafka_sequences(records, resumes=request.resume_sequence)
             elif records.producer_id not in self._checked_producer_ids and not records.transaction:
                 self._check_producer(records.producer_id)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
@@ -385,9 +382,9 @@ def _check_records_have_keys(records: CheckedBatch | PlainRecords) -> None:
         check_batch_has_keys(types_pb2.RecordBatch(header=header, records=records.payload), "batch.records")
 
 
-def with_kafka_sequences(batch: CheckedBatch, cluster_version: int, *, resumes: bool) -> CheckedBatch:
-    """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version supports them."""
-    if not batch.producer_id or cluster_version < KAFKA_SEQUENCES:
+def with_kafka_sequences(batch: CheckedBatch, *, resumes: bool) -> CheckedBatch:
+    """Mark a Kafka batch to use Kafka's rules for producer sequence numbers."""
+    if not batch.producer_id:
         return batch
     return replace(batch, sequencing=SequenceCheckMode.RESUMING if resumes else SequenceCheckMode.WRAPPING)
 

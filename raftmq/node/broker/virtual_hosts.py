@@ -9,7 +9,6 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.principals import Caller
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.core.metadata import virtual_hosts
-from raftmq.core.metadata.feature_gates import DEFAULT_QUEUE_TYPES, VIRTUAL_HOSTS
 from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -25,13 +24,10 @@ class VirtualHostMethods:
         self._dispatcher = dispatcher
 
     def entries(self) -> list[MethodHandler]:
-        create = controller_handler(rpc_methods.CREATE_VIRTUAL_HOST, self.create, name="virtual host")
-        alter = controller_handler(rpc_methods.ALTER_VIRTUAL_HOST, self.alter, name="virtual host")
-        delete = controller_handler(rpc_methods.DELETE_VIRTUAL_HOST, self.delete, name="virtual host")
         return [
-            self._view.require_controller_version(create, VIRTUAL_HOSTS, lambda _: True),
-            self._view.require_controller_version(alter, DEFAULT_QUEUE_TYPES, lambda _: True),
-            self._view.require_controller_version(delete, VIRTUAL_HOSTS, lambda _: True),
+            controller_handler(rpc_methods.CREATE_VIRTUAL_HOST, self.create, name="virtual host"),
+            controller_handler(rpc_methods.ALTER_VIRTUAL_HOST, self.alter, name="virtual host"),
+            controller_handler(rpc_methods.DELETE_VIRTUAL_HOST, self.delete, name="virtual host"),
             unary(rpc_methods.LIST_VIRTUAL_HOSTS, self.list),
         ]
 

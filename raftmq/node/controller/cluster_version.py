@@ -1,7 +1,7 @@
 """Decides when the cluster version rises.
 
-The version rises at once in a new cluster. Once it has risen, no node can be downgraded to a release that
-does not support it. So after an upgrade the version is held for ``timeouts.downgrade_window_ms`` after the last node
+Once the version has risen, no node can be downgraded to a release that does not support it.
+So after an upgrade the version is held for ``timeouts.downgrade_window_ms`` after the last node
 was upgraded. It then rises automatically, or earlier at an operator's request. None of this is in the log, because
 nodes of the previous release would have to read it. Instead, each node sends its window with its heartbeats and
 measures the time itself, whether it leads the controller or not. A restart resets a node's timer.
@@ -47,6 +47,9 @@ class Upgrade:
             self._supported_since = now
             if (hold := self.hold_reason()) is not None:
                 _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
+
+    def minimum_obstacle(self) -> str:
+        return feature_gates.minimum_version_obstacle(self._controller.image, self._controller.members())
 
     def hold_reason(self) -> UpgradeHold | None:
         """Return why the cluster version is being held back although all nodes support a newer one, or None if this

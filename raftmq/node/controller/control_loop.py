@@ -105,8 +105,8 @@ class ControlLoop:
                     self.metadata_group.reconcile_membership(self._controller.image)
                     self._controller.truncation.propose_if_due(self._clock.tick())
                     await self._controller.upgrade.raise_when_due(CALL_TIMEOUT_MS)
-                    await self._controller.require_signed_headers(self._clock.wall_ms(), CALL_TIMEOUT_MS)
                     await self._update_node_fencing()
+                    await self._controller.require_signed_headers(self._clock.wall_ms(), CALL_TIMEOUT_MS)
                     if rounds % (RETURN_EVERY if self._has_more_transfers else BALANCE_EVERY) == 0:
                         await self._balance_leaders()
                 if self._image_with_registration is not None:

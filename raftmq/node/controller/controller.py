@@ -66,8 +66,7 @@ _log = structlog.get_logger(__name__)
 
 REGISTER_NODE = PeerMethod("raftmq.controller/RegisterNode", storage_pb2.NodeRegistered, Empty)
 REGISTER_PROCESS = PeerMethod("raftmq.controller/RegisterProcess", storage_pb2.NodeRegistered, Empty)
-"""Registers an additional process. An older controller must reject the call: with `REGISTER_NODE` it would ignore the
-parent, and could then place two replicas of a partition on one host."""
+"""The name under which release 0.8.0 registers an additional process."""
 CREATE_INTERNAL_TOPIC = {
     TopicKind.CONSUMER_GROUPS: PeerMethod("raftmq.controller/CreateGroupsTopic", Empty, Empty),
     TopicKind.TRANSACTIONS: PeerMethod("raftmq.controller/CreateTransactionsTopic", Empty, Empty),
@@ -416,13 +415,12 @@ class Controller:
         """Apply the metadata events in `decided` to `image` without committing them, and return the full list of events
         and the resulting metadata.
 
-        The list begins with any events that `decided` requires, and ends with the changes that policies make in
-        response.
+        The list ends with the changes that policies make in response.
         """
-        permitted = feature_gates.gate_events(image, self.members(), decided)
-        after = reduce(MetadataImage.replay, permitted, image)
+        feature_gates.check_events(image, self.members(), decided)
+        after = reduce(MetadataImage.replay, decided, image)
         effects = policy_reconciliation.policy_events_for_change(image, after, decided)
-        return [*permitted, *effects], reduce(MetadataImage.replay, effects, after)
+        return [*decided, *effects], reduce(MetadataImage.replay, effects, after)
 
     def members(self) -> list[ReplicaId]:
         """Return the replicas of the metadata Raft group. Each of their nodes applies every metadata change."""
@@ -460,7 +458,13 @@ class Controller:
 
     async def _handle_register_node(self, request: storage_pb2.NodeRegistered, timeout_ms: int) -> Empty:
         registration = from_message(NodeRegistered, request)
-        await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
+
+        def register(image: MetadataImage) -> list[Event]:
+            registered = nodes.register_node(image, registration)
+            after = reduce(MetadataImage.replay, registered, image)
+            return [*registered, *feature_gates.initial_raise(after, self.members())]
+
+        await self.decide(register, timeout_ms)
         return Empty()
 
     async def _handle_image_version(self, _request: Empty, _timeout_ms: int) -> _MetadataVersion:
@@ -496,13 +500,12 @@ class Controller:
 
     async def register(self, request: NodeRegistered, timeout_ms: int) -> None:
         message = storage_pb2.NodeRegistered(**to_fields(request))
-        await self.ask_leader(REGISTER_PROCESS if request.parent else REGISTER_NODE, message, timeout_ms)
+        await self.ask_leader(REGISTER_NODE, message, timeout_ms)
 
     async def ensure_groups_topic(self, timeout_ms: int) -> None:
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], Empty(), timeout_ms)
 
     async def ensure_transactions_topic(self, timeout_ms: int) -> None:
-        """Create the internal topic for transactions if needed. Raises ClusterTooOld if nodes lack support for it."""
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], Empty(), timeout_ms)
 
     async def catch_up(self, timeout_ms: int) -> bool:
@@ -538,24 +541,19 @@ class Controller:
         return Empty()
 
     async def require_signed_headers(self, now_ms: int, timeout_ms: int) -> None:
-        """Make signed record headers (seals) mandatory in a cluster with TLS, once all nodes support them.
+        """Make signed record headers (seals) mandatory in a cluster with TLS.
 
         Only the controller leader may call this.
 
         Raises the errors of ``decide``.
         """
-        image = self.image
-        if (
-            self._config.tls is not None
-            and image.cluster_version >= feature_gates.SEALS
-            and not image.users.seals_since_ms
-        ):
+        if self._config.tls is not None and not self.image.users.seals_since_ms:
             secret = secrets.token_bytes(SECRET_BYTES)
             await self.decide(lambda image: require_header_signatures(image, secret, now_ms), timeout_ms)
 
     async def ensure_secret(self, timeout_ms: int) -> None:
-        """Create the cluster-wide secret key if there is none, and wait until this node knows it. Raises NoLeader,
-        ClusterTooOld or DeadlineExceeded.
+        """Create the cluster-wide secret key if there is none, and wait until this node knows it. Raises NoLeader or
+        DeadlineExceeded.
         """
         try:
             async with asyncio.timeout(timeout_ms / 1000):

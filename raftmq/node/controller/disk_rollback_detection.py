@@ -51,7 +51,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
-from raftmq.errors import DeadlineExceeded, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import DeadlineExceeded, PreconditionFailed, RaftmqError
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import PAUSE_S, ClusterIdentity, Identify, identify_peers
@@ -180,7 +180,7 @@ class DiskEpochs:
         self._deliver_frame = deliver
         self._entropy = entropy
         self._witnesses: dict[StoreId, PeerInfo] = {}
-        """Nodes that have witnessed an epoch of this start, or whose version is too old to witness any."""
+        """Nodes that have witnessed an epoch of this start."""
         self._timeouts_ms: dict[StoreId, int] = {}
         """The lengthened timeouts of the witnesses that have missed one."""
         self._buffered_frames: dict[StoreId, list[Frame]] = {}
@@ -254,8 +254,6 @@ class DiskEpochs:
             await self._send_epoch(peer)
             if self._boot_count_confirmed_by(peer) != self._boot_count:
                 await self._send_epoch(peer)  # the epoch pending from an earlier start is confirmed now
-        except Unimplemented:
-            _log.info("a node of an older version remembers nothing of this disk", peer=peer.node)
         except RaftmqError as error:
             _log.debug("epoch is not witnessed yet", peer=peer.node, reason=error.reason)
             return False

@@ -7,9 +7,6 @@ A replica is *unfit* if its node is down, it is out of sync, or it cannot be rep
 falls, none that stays may be unfit. Otherwise a new replica takes the place of each that leaves, and only the new ones
 must be verified: each is a whole copy, so the group loses nothing. Waiting for the unfit would then be harmful, because
 neither of two failed nodes could be drained before the other.
-
-An earlier release cannot verify on request. Its replica is trusted unless the number of replicas falls, so that nodes
-can be drained during an upgrade.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from typing import NamedTuple
 from raftmq.common.ids import GroupId, NodeId, ReplicaId
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.membership import quorum_value
-from raftmq.errors import RaftmqError, Unimplemented
+from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Forward
 from raftmq.node.replica.membership import Configuration
@@ -35,7 +32,6 @@ class Condition(Enum):
     PENDING = auto()
     """The replica will be verified or unfit without an operator's help."""
     UNFIT = auto()
-    UNVERIFIABLE = auto()
 
 
 class CopyFinding(NamedTuple):
@@ -97,8 +93,6 @@ class KeptReplicaVerifier:
         send = self._scans.peer_methods.call if node == self._me else partial(self._forward, node)
         try:
             response = await VERIFY_REPLICA.call(send, request, timeout_ms)
-        except Unimplemented:
-            return CopyFinding(Condition.UNVERIFIABLE, f"node {node} must be upgraded before it can verify its replica")
         except RaftmqError as error:
             return CopyFinding(Condition.PENDING, f"node {node} does not answer: {error.message}")
         if response.is_verified:
@@ -113,8 +107,7 @@ class KeptReplicaVerifier:
 
 def explain_wait(findings: Mapping[ReplicaId, CopyFinding], added: Collection[ReplicaId], *, is_reduced: bool) -> str:
     """Return why no copy may be removed yet, or "". A reason that may need an operator comes first."""
-    trusted = {Condition.VERIFIED} if is_reduced else {Condition.VERIFIED, Condition.UNVERIFIABLE}
-    doubtful = {replica: finding for replica, finding in findings.items() if finding.condition not in trusted}
+    doubtful = {replica: found for replica, found in findings.items() if found.condition is not Condition.VERIFIED}
     pending = [finding.reason for finding in doubtful.values() if finding.condition is Condition.PENDING]
     has_no_good_copy = len(doubtful) == len(findings) and not pending
     for replica, finding in doubtful.items():

@@ -58,7 +58,7 @@ class LoadMeter:
         return answer
 
     async def measure_all_nodes(self, image: MetadataImage) -> Measurements:
-        """Collect the measurements of all live nodes, except those that do not respond or run too old a release."""
+        """Collect the measurements of all live nodes, except those that do not respond."""
         live = [number for number, node in sorted(image.nodes.items()) if not node.fenced]
         answers = dict(zip(live, await asyncio.gather(*map(self._measure_node, live)), strict=True))
         size = dict[GroupId, int]()

@@ -15,7 +15,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.core.metadata import feature_gates
-from raftmq.errors import ClusterTooOld, RaftmqError
+from raftmq.errors import RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.reassignment_driver import Operations
 from raftmq.node.io_interfaces import Forward
@@ -63,13 +63,8 @@ class ProcessAdmission:
         leader = controller.controller()
         if leader is None or not controller.is_current() or controller.node_id not in image.nodes:
             return
-        if node in image.nodes or node in image.addresses() or image.cluster_version == feature_gates.NEW_CLUSTER:
+        if node in image.nodes or node in image.addresses() or image.cluster_version < feature_gates.MIN_VERSION:
             return
-        if image.cluster_version < feature_gates.PROCESSES:
-            raise ClusterTooOld(
-                f"the cluster version must be at least {feature_gates.PROCESSES} for several processes per host: "
-                "upgrade all nodes, then run 'raftmq cluster upgrade'"
-            )
         if leader[0] == controller.node_id:
             await self._operations.add_node(node, address.host, address.port, CALL_TIMEOUT_MS)
         else:

@@ -10,7 +10,7 @@ from operator import is_not
 import structlog
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
-from raftmq.core.metadata.feature_gates import COMPACTED_END, WHOLE_WINDOWS
+from raftmq.core.metadata.feature_gates import WHOLE_WINDOWS
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.core.metadata.immutable_maps import tracked_changed_keys
 from raftmq.core.metadata.streams import retention_of
@@ -35,7 +35,7 @@ def retention(topic: TopicRecord) -> Retention | None:
     return Retention(age_ms, size, keeps_unfinished=settings.keeps_unfinished)
 
 
-def compaction(topic: TopicRecord, cluster_version: int) -> CompactionSettings | None:
+def compaction(topic: TopicRecord) -> CompactionSettings | None:
     """Return the log compaction settings of `topic`, or None if it is not compacted."""
     settings = topic.settings
     if not settings.compacts:
@@ -46,7 +46,6 @@ def compaction(topic: TopicRecord, cluster_version: int) -> CompactionSettings |
         settings.max_compaction_lag_ms,
         settings.min_dirty_percent,
         has_moved_keys=bool(topic.partitions[-1].added_ms),
-        includes_newest=cluster_version >= COMPACTED_END,
     )
 
 
@@ -198,7 +197,7 @@ class Reconciler:
                 *topic_and_partition[1].replicas_after,
             ):
                 topic = topic_and_partition[0]
-                compacts = compaction(topic, image.cluster_version)
+                compacts = compaction(topic)
                 window = _deduplication_window(topic, image.cluster_version)
                 self._maintenance.apply_to(group_id, retention(topic), window, compacts)
                 if not runs:

@@ -33,7 +33,7 @@ from raftmq.core.raft.forced_reconfiguration import next_era
 from raftmq.core.raft.membership import majority, voter_sets
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
-from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import Identify, identify_peers, identify_request
@@ -335,10 +335,6 @@ class QuorumRecovery:
     async def _survey_disk(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
         try:
             answer = await self._call_node(disk.node, SURVEY, Empty())
-        except Unimplemented:
-            raise PreconditionFailed(
-                f"node {disk.node} runs a version of raftmq that does not support recovery: upgrade it first"
-            ) from None
         except RaftmqError as error:
             raise NotReady(
                 f"node {disk.node} is running, but cannot report its replicas ({error.message}): try again"

@@ -24,7 +24,6 @@ from raftmq.core.consumer_groups.commands import Change
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.state_machine import GROUPS_MAX, UNUSED_GROUP_MS, GroupsMachine
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
-from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, OFFSETS_EXPIRE
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.core.records.state_machine import TopicKind
@@ -232,11 +231,8 @@ class Coordinator:
         group = self.machine(raft_group).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
-            if heartbeat.assignor and self._image().cluster_version >= ASSIGNOR_VOTES:
-                return commands.Join(
-                    replace(member, vote=heartbeat.assignor), None, self._topic_metadata(member.topics, group)
-                )
-            return commands.Join(member, heartbeat.assignor, self._topic_metadata(member.topics, group))
+            voter = replace(member, vote=heartbeat.assignor) if heartbeat.assignor else member
+            return commands.Join(voter, None, self._topic_metadata(member.topics, group))
         existing_member = self._member(raft_group, name, heartbeat)
         assert group is not None
         if heartbeat.epoch > group.epoch:
@@ -441,10 +437,7 @@ class Coordinator:
         Retention uses log time, which advances only with entries, so an entry is written occasionally while a group is
         empty.
         """
-        if (
-            now < self._next_empty_group_check.get(raft_group, Tick(0))
-            or self._image().cluster_version < OFFSETS_EXPIRE
-        ):
+        if now < self._next_empty_group_check.get(raft_group, Tick(0)):
             return []
         self._next_empty_group_check[raft_group] = Tick(now + REST_LOOK_MS)
         machine = self.machine(raft_group)

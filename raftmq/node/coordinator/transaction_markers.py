@@ -15,7 +15,6 @@ from functools import partial
 from raftmq.common.ids import GroupId, NodeId, ProducerId, Term
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.transactions.transaction import End
@@ -69,10 +68,6 @@ class TransactionMarkers:
         self._pending_by_node: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
         self._tasks = BackgroundTasks("end-transactions")
         self.peer_methods = END_TRANSACTIONS.handled_by(self.handle)
-
-    def may_number_decisions(self) -> bool:
-        """Return whether the cluster version allows the coordinator to number its commit and abort decisions."""
-        return self._metadata.image.cluster_version >= feature_gates.NUMBERED_ENDS
 
     async def send_markers(
         self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]

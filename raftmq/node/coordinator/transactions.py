@@ -209,7 +209,7 @@ class TransactionCoordinator:
             if keep_epoch
             else await self._allocate_spare_id(await self._require_transaction(raft_group, name, timeout_ms))
         )
-        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_number_decisions())
+        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch)
         ended = await self._replicate_change(raft_group, name, change, timeout_ms)
         assert ended is not None, "an id whose transaction ends is there"
         return ended

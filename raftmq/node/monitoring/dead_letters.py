@@ -16,7 +16,7 @@ from raftmq.common import rpc_methods
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.core.partition.queues.dead_letters import ParkedRecord
 from raftmq.core.partition.queues.delivery_state import QueueGroup, RecordState
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, partial_results, successful_responses
@@ -146,7 +146,7 @@ class DeadLetterMethods:
                 answer = await self._dispatcher.call(
                     rpc_methods.LIST_MESSAGES, part, unforwarded_context.with_time_limit(PARTITION_MS)
                 )
-            except Unavailable, DeadlineExceeded, Unimplemented:  # Unimplemented: the leader runs an older release
+            except Unavailable, DeadlineExceeded:
                 response.silent_partitions.append(partition.partition)
                 continue
             response.messages.extend(answer.messages)

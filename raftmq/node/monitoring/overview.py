@@ -77,12 +77,9 @@ class ClusterSnapshots:
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.for_new_call(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
-            answer = await self._dispatcher.call(rpc_methods.DESCRIBE_CLUSTER, request, context)
+            return await self._dispatcher.call(rpc_methods.DESCRIBE_CLUSTER, request, context)
         except RaftmqError as error:
             return error.message
-        if self._without_topics:
-            del answer.topics[:]  # older nodes send them anyway
-        return answer if answer.header.node_id == node else "the node that forwards the request runs too old a release"
 
 
 def _merge_into_snapshot(

@@ -17,7 +17,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError, Unimplemented
+from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, fan_out, partial_results, successful_responses
@@ -139,11 +139,7 @@ class SearchMethods:
                 return Scanned(rest=part)
             asked = monitoring_pb2.ScanPartitionRequest(search=search)
             asked.search.ranges.append(part)
-            try:
-                answer = await self._dispatcher.call(rpc_methods.SCAN_PARTITION, asked, context)
-            except Unimplemented:  # its leader runs an earlier release
-                return await self._scan_by_fetching(asked.search, context)
-            return answer
+            return await self._dispatcher.call(rpc_methods.SCAN_PARTITION, asked, context)
 
         def successful_scans(answers: Answers[Range, Scanned]) -> list[Scanned]:
             return successful_responses(partial_results(answers))
@@ -179,19 +175,6 @@ class SearchMethods:
         response = await Scan(search, read, _scan_deadline(context)).run()
         response.header.CopyFrom(self._view.header(group))
         return response
-
-    async def _scan_by_fetching(self, search: Search, context: CallContext) -> Scanned:
-        async def read(offset: int) -> broker_pb2.FetchResponse:
-            request = broker_pb2.FetchRequest(
-                topic=search.topic,
-                partition=search.ranges[0].partition,
-                offset=offset,
-                max_bytes=PART_BYTES,
-                plain_records=True,
-            )
-            return await self._dispatcher.call(rpc_methods.FETCH, request, context)
-
-        return await Scan(search, read, _scan_deadline(context.with_time_limit(SEARCH_MS))).run()
 
     # -- all topics --------------------------------------------------------------------------------------------------
 

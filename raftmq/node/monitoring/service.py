@@ -43,7 +43,6 @@ from raftmq.node.monitoring import (
 from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.node.monitoring.hanging_transactions import BlockedPosition, find_blocking_transaction
 from raftmq.node.monitoring.overview import LEVELS, ClusterSnapshots, build_overview, node_overviews, notices
-from raftmq.node.monitoring.queue_history import QueueLevels
 from raftmq.node.monitoring.queue_sampler import add_queue_counts
 from raftmq.node.monitoring.rate_sampler import ActivitySampler
 from raftmq.node.monitoring.scatter_gather import PART_MS, AllNodes
@@ -145,10 +144,7 @@ class MonitoringService:
         if request.node_id:
             return self._activity.queues.history.to_proto(group.id)
         parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
-        # Nodes of earlier releases ignore the queue, and send their own series.
-        return metric_history.join(
-            part.history for part in parts if all(series.name in QueueLevels._fields for series in part.history.series)
-        )
+        return metric_history.join(part.history for part in parts)
 
     async def list_concerns(
         self, request: monitoring_pb2.ListConcernsRequest, context: CallContext
@@ -363,7 +359,7 @@ class MonitoringService:
                 if (queue.topic, queue.group) in rows:
                     add_queue_counts(rows[queue.topic, queue.group], queue)
         for place, row in rows.items():
-            if row.unattended_for.ToMilliseconds() < allowed_ms[place]:  # Earlier releases report any wait.
+            if row.unattended_for.ToMilliseconds() < allowed_ms[place]:
                 row.ClearField("unattended_for")
             row.consumers += len(set(row.workers))
             del row.workers[:]

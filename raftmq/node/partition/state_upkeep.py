@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import GroupId
-from raftmq.core.metadata.feature_gates import PAGED_STATE
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -33,17 +31,14 @@ class StateUpkeep:
     the requests that would bring one, so the leader then proposes ticks instead.
     """
 
-    def __init__(
-        self, replicas: ReplicaManager, budget: MemoryBudget, clock: Clock, cluster_version: Callable[[], int]
-    ) -> None:
+    def __init__(self, replicas: ReplicaManager, budget: MemoryBudget, clock: Clock) -> None:
         self.paged_from = PAGE_IDS
         """The number of ids or dead letters at which a partition begins to use pages. Simulations lower it."""
         self._replicas = replicas
         self._memory_budget = budget
         self._clock = clock
-        self._cluster_version = cluster_version
         self._sizes: dict[GroupId, int] = {}
-        self._version_seen: int | None = None
+        self._has_run = False
         self._waiting_partitions: dict[GroupId, None] = {}
         """The partitions that may need a command, in order of arrival."""
         self._in_flight: set[GroupId] = set()
@@ -55,12 +50,12 @@ class StateUpkeep:
             self.run_once()
 
     def run_once(self) -> None:
-        """Visit the partitions that have changed, or all if the cluster version has or the memory is full."""
+        """Visit the partitions that have changed, or all in the first run and while the memory is full."""
         flusher = self._replicas.flusher
         changed = flusher.changed_states
         flusher.changed_states = set()
-        if self._version_seen != self._cluster_version() or self._memory_budget.is_full:
-            self._version_seen = self._cluster_version()
+        if not self._has_run or self._memory_budget.is_full:
+            self._has_run = True
             changed.update(self._replicas.groups)
         for group_id in sorted(changed):
             self._memory_budget.state_bytes -= self._sizes.pop(group_id, 0)
@@ -86,7 +81,7 @@ class StateUpkeep:
             return
         stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         command: commands.PartitionCommand
-        if self._cluster_version() >= PAGED_STATE and machine.needs_paging(self.paged_from):
+        if machine.needs_paging(self.paged_from):
             command = commands.PageStateCommand()
         elif self._memory_budget.is_full and machine.has_expired_state(*stamp):
             command = commands.TickCommand()

@@ -180,8 +180,6 @@ class GroupCalls:
         leases = self.leader.scope.invalidate_foreign_leases(group_tokens_by_lease(request.tokens), self.state)
         if request.processed_keys and self.state is not None:
             self.driver.partitions.budget.check_state_may_grow(self.state.processed.memory_bytes)
-        if request.undelivered and not self.driver.settings_context().has_bulk_removal:
-            request = replace(request, undelivered=False)
         ops = request.ops(self.queue, leases)
         by = 0 if beside is None else self.leader.linger_until(beside, ops)
         statuses = statuses_of(len(request.tokens), leases, await self.driver.execute(ops, request.timeout_ms, by=by))

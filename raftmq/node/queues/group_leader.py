@@ -242,7 +242,7 @@ class GroupLeader:
         """Release messages that no caller has received."""
         if offsets:
             op = Settle(self.queue, leased.granted.lease, leased.secret, SettleKind.RELEASE, list(offsets))
-            self.outputs.submit(replace(op, undelivered=self.partition.settings_context().has_bulk_removal))
+            self.outputs.submit(replace(op, undelivered=True))
 
     def linger_until(self, call: PendingReceive, acks: Sequence[Settle]) -> Tick:
         """Return until when the `acks` that came with `call` may wait for another entry, or 0 if they may not.
@@ -422,8 +422,7 @@ class GroupLeader:
         """Return the maximum number of messages with the same key that one receive call may lease at once. A result of
         0 means the default of one message."""
         run_max = call.request.run_max
-        is_wanted = run_max > 1 and self.record.settings.ordered_by_key
-        return run_max if is_wanted and self.partition.settings_context().has_bulk_removal else 0
+        return run_max if run_max > 1 and self.record.settings.ordered_by_key else 0
 
     def _may_get_messages_soon(self, state: QueueGroup | None, call: PendingReceive) -> bool:
         if state is None or self._is_configuring:
@@ -449,8 +448,9 @@ class GroupLeader:
     def _propose_lease(self, call: PendingReceive, count: int) -> None:
         assert 0 < count <= call.request.messages
         request = call.request
-        has_grace = request.wants_grace and self.partition.settings_context().has_lease_grace
-        secret = self.scope.new_secret(self.partition.entropy, has_grace=has_grace, attempt_id=request.attempt_id)
+        secret = self.scope.new_secret(
+            self.partition.entropy, has_grace=request.wants_grace, attempt_id=request.attempt_id
+        )
         self._pending_receives.remove(call)
         self._calls_being_granted[call] = None
         self._records_being_granted += count

@@ -301,14 +301,8 @@ async def _dead_letter_chunks(group: GroupCalls, wanted: ParkedFilter) -> AsyncI
 # -- drop --------------------------------------------------------------------------------------------------------------
 
 
-async def drop_parked(
-    group: GroupCalls, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
-) -> tuple[int, int]:
-    """Remove up to `most` dead letters from the queue group, and return the numbers matched and removed.
-
-    `names_parkings` says whether the cluster version allows a command to identify when a record was parked. Without it,
-    a record that is concurrently redriven and parked again is removed as well.
-    """
+async def drop_parked(group: GroupCalls, wanted: ParkedFilter, most: int, timeout_ms: int) -> tuple[int, int]:
+    """Remove up to `most` dead letters from the queue group, and return the numbers matched and removed."""
     loop = asyncio.get_running_loop()
     ends = loop.time() + timeout_ms / 1000
     matched = 0
@@ -317,7 +311,7 @@ async def drop_parked(
         matched += len(chosen)
         if chosen := chosen[: most - removed]:
             parked = describe(state, RecordState.PARKED, chosen, group.driver.stamp())
-            ticks = [record.parked_tick for record in parked] if names_parkings else []
+            ticks = [record.parked_tick for record in parked]
             op = MarkDeadLettersRouted(
                 group.queue, [Offset(offset) for offset in chosen], remove=True, parked_ticks=ticks
             )

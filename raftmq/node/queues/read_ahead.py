@@ -13,8 +13,6 @@ from functools import partial
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Enqueue, QueueAnswer
 from raftmq.core.partition.queues.delivery_state import QueueGroup
-from raftmq.core.partition.queues.settings import DUE_RULES
-from raftmq.core.records.batch import BASIC_PRIORITY_MAX, PRIORITY_MAX
 from raftmq.errors import RaftmqError
 from raftmq.node.queues.outputs import Ended, ReadRecords
 from raftmq.node.queues.record_cache import ENQUEUE_MAX, DecodedBatch, enqueue_op
@@ -134,9 +132,8 @@ class Lookahead:
     def enqueue_op(self, first: Offset, batches: list[DecodedBatch]) -> Enqueue:
         """Return the op that enqueues the records of `batches` from the offset `first` on."""
         group = self._group
-        priority_max = PRIORITY_MAX if group.partition.settings_context().rules >= DUE_RULES else BASIC_PRIORITY_MAX
         gap = group.partition.restore_gap
-        return enqueue_op(group.queue, group.record.settings, first, batches, priority_max, self.delay_at, gap)
+        return enqueue_op(group.queue, group.record.settings, first, batches, self.delay_at, gap)
 
     def _on_records_read(self, first: Offset, batches: list[DecodedBatch] | RaftmqError) -> None:
         assert self.is_reading

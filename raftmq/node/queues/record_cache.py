@@ -470,14 +470,13 @@ def enqueue_op(
     settings: QueueSettings,
     first: Offset,
     batches: Sequence[DecodedBatch],
-    priority_max: int = PRIORITY_MAX,
     delay_at: Callable[[int], int] = lambda _: 0,
     gap: RestoreGap = NEVER_RESTORED,
 ) -> Enqueue:
     """Return the queue operation that makes a queue group track the records of `batches` from offset `first` on for
     delivery, at most ENQUEUE_MAX of them.
 
-    `priority_max` is the highest priority that all replicas understand. ``delay_at`` returns the group's delay in
+    ``delay_at`` returns the group's delay in
     milliseconds for the batch at an offset.
     """
     if isinstance(sparse := batches[0].records, SparseRecords):
@@ -503,7 +502,7 @@ def enqueue_op(
                 placed = [(offset, record) for offset, record in placed if not sparse.is_gap(offset - base)]
             batch_gap = gap if batch.wall_ms < gap.restored_ms else NEVER_RESTORED
             options += [
-                delivery_options(Offset(offset), record, priority_max, due_ms, batch_gap)
+                delivery_options(Offset(offset), record, due_ms, batch_gap)
                 for offset, record in placed
                 if due_ms or record.priority or record.deliver_at_ms or record.expires_at_ms
             ]
@@ -521,7 +520,6 @@ def enqueue_op(
 def delivery_options(
     offset: Offset,
     record: types_pb2.Record,
-    priority_max: int = PRIORITY_MAX,
     due_ms: int = 0,
     gap: RestoreGap = NEVER_RESTORED,
 ) -> DeliveryOptions:
@@ -531,7 +529,7 @@ def delivery_options(
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.
     """
-    priority = min(record.priority, priority_max)
+    priority = min(record.priority, PRIORITY_MAX)
     expires_at_ms = gap.postpone_expiry(record.expires_at_ms)
     return DeliveryOptions(offset, priority, _clamp_time(record.deliver_at_ms or due_ms), _clamp_time(expires_at_ms))
 

@@ -6,19 +6,11 @@ from dataclasses import fields
 from typing import Any, NamedTuple
 
 from raftmq.core.metadata.feature_gates import (
-    DRAIN_SHARED,
-    DUE_TIMES,
-    FIRST_DELIVERIES,
-    LEASE_GRACE,
-    QUEUE_RULES,
-    SWEEPS,
     WHOLE_LOGS,
 )
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.settings import (
     DUE_RULES,
-    RULES,
-    TIMED_RULES,
     WHOLE_LOG_RULES,
     Ordering,
     QueueRetention,
@@ -40,33 +32,11 @@ class SettingsContext(NamedTuple):
     """The id of the cluster, which goes into the secrets of leases (see ``lease_secrets``)."""
 
     @property
-    def has_fractional_rate_shares(self) -> bool:
-        """Whether all nodes support dividing a queue group's delivery rate limit into fractional shares per
-        partition."""
-        return self.cluster_version >= DRAIN_SHARED
-
-    @property
-    def has_bulk_removal(self) -> bool:
-        """Whether all nodes support bulk removal of queue records, and releases that do not count as a delivery."""
-        return self.cluster_version >= SWEEPS
-
-    @property
-    def has_lease_grace(self) -> bool:
-        """Whether every future leader will end a lease that has a grace period (``lease_grace``) on time."""
-        return self.cluster_version >= LEASE_GRACE
-
-    @property
     def rules(self) -> int:
         """The newest version of the queue state machine's behaviour (its feature level) that all nodes support.
         ``QueueSettings.rules`` lists the versions.
         """
-        if self.cluster_version >= WHOLE_LOGS:
-            return WHOLE_LOG_RULES
-        if self.cluster_version >= DUE_TIMES:
-            return DUE_RULES
-        if self.cluster_version >= FIRST_DELIVERIES:
-            return TIMED_RULES
-        return RULES if self.cluster_version >= QUEUE_RULES else 0
+        return WHOLE_LOG_RULES if self.cluster_version >= WHOLE_LOGS else DUE_RULES
 
 
 def may_acks_unblock_delivery(settings: GroupSettings) -> bool:
@@ -78,7 +48,7 @@ def settings_version(group: QueueGroupRecord, context: SettingsContext) -> tuple
     """Return a version tuple for a queue group's settings, to check cheaply whether a partition's stored copy is
     outdated. It equals the ``version_key`` of the result of ``settings_of``.
     """
-    drain_parts = context.partitions if context.has_fractional_rate_shares and group.settings.drain_per_s else 1
+    drain_parts = context.partitions if group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
 
 
@@ -91,9 +61,6 @@ def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSetti
         version=version,
         ordering=Ordering.KEY if stored.ordered_by_key else Ordering.NONE,
         at_end=RetriesExhaustedAction.DROP if stored.at_end == "drop" else RetriesExhaustedAction.PARK,
-        drain_per_s=stored.drain_per_s
-        if context.has_fractional_rate_shares
-        else -(-stored.drain_per_s // context.partitions),
         drain_parts=drain_parts,
         is_fair=bool(stored.fair_by),
         retention=_RETENTIONS[stored.retention],
@@ -106,7 +73,6 @@ def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSetti
 
 _SAME = {option.name for option in QUEUE_GROUP_SETTINGS} & {field.name for field in fields(QueueSettings)} - {
     "at_end",
-    "drain_per_s",
     "retention",
 }
 """Settings that a partition keeps as they are."""

@@ -60,9 +60,7 @@ class PoisonSuspects:
         granted = leased.granted
         release = Settle(group.queue, granted.lease, leased.secret, SettleKind.RELEASE, list(granted.offsets[count:]))
         self.releasing += 1
-        group.outputs.submit(
-            replace(release, undelivered=group.partition.settings_context().has_bulk_removal), self._on_release_done
-        )
+        group.outputs.submit(replace(release, undelivered=True), self._on_release_done)
         return replace(granted, offsets=granted.offsets[:count])
 
     def _on_release_done(self, _answer: QueueAnswer | RaftmqError) -> None:

@@ -18,7 +18,7 @@ class WriteBacklog:
         self.size = 0
         self.full_bytes = FULL_FACTOR * BYTES_MAX
         """Beyond this size, arriving records are dropped, which to their leader looks like a lost message. They were
-        sent before it heard of the backlog, or it runs an older release."""
+        sent before it heard of the backlog."""
         self._limit = BYTES_MAX
 
     def set_limit_from_memory(self, capacity: int) -> None:

@@ -22,6 +22,7 @@ from random import Random
 import structlog
 
 from raftmq.common.ids import LogIndex
+from raftmq.core.metadata.feature_gates import MIN_VERSION
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
@@ -60,9 +61,9 @@ _log = structlog.get_logger(__name__)
 class Checkpointer:
     """Runs a checkpoint of one store whenever entries of `interval_bytes` have been written.
 
-    `cluster_version` returns the version that decides on the formats of files. `spare_bytes` returns how much more of
-    the disk may be used before the node rejects records. Both are called on this thread, and so is `failed`, if the
-    node must stop.
+    Files stay as an earlier release has left them until `cluster_version` returns the minimum. `spare_bytes` returns
+    how much more of the disk may be used before the node rejects records. Both are called on this thread, and so is
+    `failed`, if the node must stop.
     """
 
     def __init__(
@@ -156,7 +157,8 @@ class Checkpointer:
                 self._remove_garbage()
             with self._postpone_on_error():
                 had_segments = self._database.has_segments
-                self.mover.enable(self._cluster_version())
+                if self._cluster_version() >= MIN_VERSION:
+                    self.mover.enable()
                 self._is_due |= self._database.has_segments and not had_segments
                 if self._is_due or self._tail_sizes.written_bytes >= self._tail_sizes.checkpoint_at:
                     self._checkpoint()

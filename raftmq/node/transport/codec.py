@@ -192,7 +192,7 @@ def _encode_heartbeat_ack(ack: NodeHeartbeatAck, to: peer_pb2.NodeHeartbeatAck) 
     to.SetInParent()
     to.sequence = ack.sequence
     to.led_version = ack.led_version
-    to.takes_changes = ack.takes_changes
+    to.takes_changes = True  # or release 0.8.0 sends the whole list each time
     _encode_terms(ack.disputed, to.disputed)
 
 
@@ -399,7 +399,6 @@ def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
         _check_limit(wire.sequence, "sequence"),
         _check_limit(wire.led_version, "version of a led set"),
         _decode_terms(wire.disputed) if wire.HasField("disputed") else {},
-        wire.takes_changes,
     )
 
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.diagnosis import client_hello, is_plain_text_answer
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
-from raftmq.errors import RaftmqError, Unimplemented
+from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.transport.peer_rpc_client import BULK_PINGS
 from raftmq.node.transport.route_table import DIRECT, Path
@@ -56,8 +56,6 @@ class PathDialer:
                     await call_unary(connection, CHECK_PATH, request.SerializeToString())
             finally:
                 await close_connection(connection)
-        except Unimplemented:
-            return True  # This is the answer of an older release.
         except OSError, RaftmqError:
             return False
         return True

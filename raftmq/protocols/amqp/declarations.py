@@ -27,7 +27,6 @@ from raftmq.core.metadata.policy_definitions import (
     parse_interval_ms,
     queue_type,
 )
-from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code, describe_resource, precondition_failed
@@ -153,15 +152,12 @@ class Declaration:
         """Whether this is a quorum queue without ``x-max-priority``, which has a normal and a high priority."""
         return queue_type(self.arguments) == QUORUM and "x-max-priority" not in self.arguments
 
-    def priority(self, requested: int, highest: int = PRIORITY_MAX) -> int:
-        """Map an AMQP message priority, capped by ``x-max-priority``, to a raftmq record priority from 0 to `highest`.
-
-        If the queue has more levels than that, they are spread evenly, and 0 stays below all others.
-        """
+    def priority(self, requested: int) -> int:
+        """Map an AMQP message's priority, capped by ``x-max-priority``, to a record's."""
         if self.has_two_priorities:
             return int(requested > QUORUM_NORMAL_PRIORITY_MAX)
         most: int = self.arguments.get("x-max-priority", 0)
-        return min(requested, most) if most <= highest else -(-min(requested, most) * highest // most)
+        return min(requested, most)
 
 
 @lru_cache(4_096)

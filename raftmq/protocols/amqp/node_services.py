@@ -12,7 +12,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from raftmq.core.metadata import feature_gates, incarnations
+from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.node.peer_rpc_registry import PeerMethods
@@ -28,7 +28,7 @@ from raftmq.protocols.amqp.transient.cluster_registry import TransientQueueDirec
 from raftmq.protocols.amqp.transient.gossip import TELL, DirectoryGossip
 from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
 from raftmq.protocols.amqp.transient.remote_server import RemoteQueueServer
-from raftmq.protocols.amqp.wire.errors import AmqpError, Code
+from raftmq.protocols.amqp.wire.errors import AmqpError
 
 
 class AmqpNode:
@@ -89,16 +89,6 @@ class AmqpNode:
     async def wait_until_ready(self) -> None:
         """Wait until this node knows the queues and exchanges that existed when it started."""
         await self._ready.wait()
-
-    def require_cluster_version(self, feature: str, needed: int, code: Code) -> None:
-        """Raise AmqpError if the cluster version is too low for `feature`, so that nodes could still be rolled back to
-        a release without it."""
-        version = self.context.cluster.image.cluster_version
-        if feature_gates.NEW_CLUSTER < version < needed:
-            raise AmqpError(
-                code,
-                f"{feature} needs cluster version {needed}, but it is {version}: run 'raftmq cluster upgrade'",
-            )
 
     def _on_metadata_changed(self) -> None:
         before = self._image

@@ -19,7 +19,7 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import cross_protocol_queues, streams, virtual_hosts
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE, batch_bytes_max, supported_settings
+from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -181,7 +181,7 @@ class Topology:
         )
 
     async def _create_topic(self, session: AmqpSession, key: str, wanted: Declaration) -> None:
-        request = create_topic_request(key, wanted, self._cluster.image.cluster_version)
+        request = create_topic_request(key, wanted)
         with suppress(AlreadyExists):  # then it is compared with what was declared
             await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(
                 rpc_methods.CREATE_TOPIC, request
@@ -214,9 +214,7 @@ class Topology:
         is_own = cross_protocol_queues.was_created_by(topic, GROUP)
         wanted = declarations.to_queue_group_settings(declared, session.vhost) if is_own else QueueSettings()
         image = self._cluster.image
-        settings = cross_protocol_queues.settings_for_existing_topic(
-            image, topic, GROUP, supported_settings(wanted, image.cluster_version)
-        )
+        settings = cross_protocol_queues.settings_for_existing_topic(image, topic, GROUP, wanted)
         request = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
         await session.with_node_permissions(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.SET_GROUP, request)
 
@@ -349,7 +347,7 @@ class Topology:
         """Create the topic and bindings of a durable queue of this node. ``Queues`` then hands the queue over to it."""
         broker = self._context.with_node_permissions(privileged_calls.AMQP_STORE_QUEUE)
         bindings = [parse_binding(text, queue.key) for text in queue.bindings]
-        request = create_topic_request(queue.key, queue.declared.original, self._cluster.image.cluster_version)
+        request = create_topic_request(queue.key, queue.declared.original)
         async with queue.storing:
             if queue.is_gone and queue.successor is None:
                 return
@@ -525,17 +523,15 @@ class Topology:
             await self.delete_unbound_exchanges(() if is_bound else [source.name])
 
 
-def create_topic_request(key: str, wanted: Declaration, cluster_version: int) -> admin_pb2.CreateTopicRequest:
+def create_topic_request(key: str, wanted: Declaration) -> admin_pb2.CreateTopicRequest:
     """Build the CreateTopic request for a durable queue or a stream, which is stored as the topic `key`."""
     request = admin_pb2.CreateTopicRequest(
-        name=key, partitions=1, max_batch_bytes=batch_bytes_max(cluster_version), amqp_settings=wanted.label
+        name=key, partitions=1, max_batch_bytes=TOPIC_SETTINGS["max_batch_bytes"].high, amqp_settings=wanted.label
     )
     if wanted.is_stream:
         TOPIC_SETTINGS.write(wanted.retention, request)
         return request
-    settings = supported_settings(
-        declarations.to_queue_group_settings(wanted, VirtualHost.from_broker_name(key)), cluster_version
-    )
+    settings = declarations.to_queue_group_settings(wanted, VirtualHost.from_broker_name(key))
     request.queue_groups.add(name=GROUP, settings=settings_to_proto(settings))
     if life_ms := wanted.arguments.get("x-expires"):
         request.unused.FromMilliseconds(life_ms)

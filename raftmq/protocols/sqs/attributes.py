@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, supported_settings
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
 from raftmq.protocols.sqs.errors import SqsError, format_value, invalid_parameter_error
@@ -190,13 +189,11 @@ def check_topic_limits(topic: TopicRecord, settings: QueueSettings, given: Mappi
             )
 
 
-def apply_attributes(
-    settings: QueueSettings, label: Label, given: Mapping[str, str], cluster_version: int = CLUSTER_VERSION
-) -> tuple[QueueSettings, Label]:
+def apply_attributes(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
     """Apply the SQS attributes `given`. Return the new raftmq queue settings, and the new `label`, which stores the
     attributes that have no raftmq setting.
 
-    The result is in the form that `cluster_version` supports. Raise SqsError if an attribute is invalid.
+    Raise SqsError if an attribute is invalid.
     """
     for spelled, value in given.items():
         name = spelled.strip()
@@ -205,10 +202,8 @@ def apply_attributes(
         elif name == "MessageRetentionPeriod":
             settings = replace(settings, message_ttl_ms=_parse_number(name, value) * 1000)
         elif name == "DelaySeconds":
-            settings = supported_settings(
-                replace(settings, delay_ms=_parse_number(name, value) * 1000), cluster_version
-            )
-            label = label.model_copy(update={"delay_s": 0 if settings.delay_ms else _parse_number(name, value)})
+            settings = replace(settings, delay_ms=_parse_number(name, value) * 1000)
+            label = label.model_copy(update={"delay_s": 0})
         elif name == "RedrivePolicy":
             settings = _with_redrive_policy(settings, value)
             label = label.model_copy(update={"suspended_receives": 0})
@@ -221,7 +216,7 @@ def apply_attributes(
         raise _invalid_attribute_error(
             "DeduplicationScope", "It must be messageGroup, because this queue has several partitions."
         )
-    return supported_settings(settings, cluster_version), label
+    return settings, label
 
 
 def _invalid_attribute_error(name: str, reason: str = "") -> SqsError:

@@ -10,7 +10,6 @@ from functools import partial
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata import cross_protocol_queues
-from raftmq.core.metadata.feature_gates import DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.node.broker.queues.admin import REDRIVE_MAX
@@ -34,10 +33,6 @@ PAGE_MAX = 1_000
 
 def _now_s(session: SqsSession) -> int:
     return session.context.view.local_partitions.wall_ms() // 1000
-
-
-def _cluster_version(session: SqsSession) -> int:
-    return session.context.cluster.image.cluster_version
 
 
 # -- creating and deleting ---------------------------------------------------------------------------------------------
@@ -76,7 +71,7 @@ def _initial_settings(
     """Translate a new SQS queue's attributes and tags to its raftmq queue settings and its stored SQS metadata."""
     now = _now_s(session)
     label = attributes.with_tags(Label(created_s=now, modified_s=now), tags, name)
-    settings, label = attributes.apply_attributes(defaults, label, given, _cluster_version(session))
+    settings, label = attributes.apply_attributes(defaults, label, given)
     _check_dead_letter_target(session, name, settings)
     return settings, label
 
@@ -90,8 +85,7 @@ async def _create_queue_topic(
 ) -> None:
     """Create an SQS queue as a topic with one partition, whose leader is this node.
 
-    An SQS client uses one endpoint, so nothing has to be forwarded. `despite_absent_nodes` is for a controller that
-    still runs an older release.
+    An SQS client uses one endpoint, so nothing has to be forwarded.
     """
     if _is_fifo(given) != name.endswith(FIFO_SUFFIX):
         raise SqsError(
@@ -107,7 +101,6 @@ async def _create_queue_topic(
         max_batch_bytes=BATCH_BYTES,
         sqs_settings=label.model_copy(update={"is_own": True}).text,
         leader_node_id=session.context.cluster.node_id,
-        despite_absent_nodes=True,
     )
     if settings.ordered_by_key:
         request.message_id_window.FromMilliseconds(DEDUPLICATION_MS)
@@ -153,7 +146,7 @@ async def _adopt_topic_as_queue(
             f"A topic with this name already exists. To use it as a FIFO queue, enable deduplication by setting "
             f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
         )
-    if "DeduplicationScope" in label.texts and _cluster_version(session) >= DUE_TIMES:
+    if "DeduplicationScope" in label.texts:
         label = label.model_copy(update={"partitions": len(topic.partitions)})
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await session.call(rpc_methods.ALTER_TOPIC, alter, retry=True)
@@ -215,7 +208,7 @@ async def purge_queue(session: SqsSession, params: Json) -> Json:
     """
     queue = await session.queue(params)
     request = queue_pb2.SeekGroupRequest(topic=queue.name, group=GROUP, latest=True)
-    request.forget_record_ids = queue.is_fifo and _cluster_version(session) >= DUE_TIMES
+    request.forget_record_ids = queue.is_fifo
     for partition in (
         await session.call(rpc_methods.SEEK_GROUP, request, group=single_partition_raft_group(queue), retry=True)
     ).partitions:
@@ -359,7 +352,7 @@ async def set_queue_attributes(session: SqsSession, params: Json) -> Json:
     session.authorize(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name=queue.name))
     attributes.check_topic_limits(queue.topic, queue.settings, given)
     had_dead_letters = bool(queue.settings.dead_letter_topic)
-    changed = partial(attributes.apply_attributes, given=given, cluster_version=_cluster_version(session))
+    changed = partial(attributes.apply_attributes, given=given)
     while (settings := changed(queue.settings, queue.label)[0]) != queue.settings:
         is_resumed = settings.deliveries_max and queue.label.suspended_receives
         if is_resumed or settings.dead_letter_topic != queue.settings.dead_letter_topic:

@@ -13,7 +13,6 @@ from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto,
 from raftmq.common.auth.scram import make_verifiers
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.policy_definitions import QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.definitions.resources import (
@@ -187,7 +186,7 @@ def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bo
 
 def queue_resource(name: str, key: str, declared: Declaration) -> Resource:
     """Return a durable queue or a stream that is reported as `name`, and stored as the topic `key`."""
-    request = partial(create_topic_request, key, declared, CLUSTER_VERSION)
+    request = partial(create_topic_request, key, declared)
     settings = {"amqp_settings": declared.label}
     return Resource(f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, request, settings)
 

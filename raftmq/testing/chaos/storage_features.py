@@ -26,7 +26,6 @@ import yaml
 from raftmq.client import connect
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import TieredStorage
-from raftmq.core.metadata.feature_gates import TIERED_STORAGE
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
 from raftmq.testing.chaos.bucket_restore import CliRunner, CommandFailed
@@ -114,22 +113,20 @@ class StorageFeatures:
         """Set when the last upgrade, a backup after it and the upload of the fill are over."""
 
     async def prepare(self) -> None:
-        """Restart the new cluster with the object store, if its release supports one."""
+        """Restart the new cluster with the object store, unless the previous release is installed without obstore."""
         file = self._folder / CONFIG_FILE
-        cause = "it has no tiered storage"
-        if await self._wait_for_cluster_version() >= TIERED_STORAGE:
-            without_store = file.read_text()
-            self.configure()
-            try:
-                await self._restart_all_nodes()
-            except Exception as error:
-                if self._settings.previous_release is None:
-                    raise
-                cause = str(error) or type(error).__name__
-            else:
-                return
-            file.write_text(without_store)  # that release may be installed without obstore
+        without_store = file.read_text()
+        self.configure()
+        try:
             await self._restart_all_nodes()
+        except Exception as error:
+            if self._settings.previous_release is None:
+                raise
+            cause = str(error) or type(error).__name__
+        else:
+            return
+        file.write_text(without_store)
+        await self._restart_all_nodes()
         self.joins_late = True
         self._report_progress(
             f"the storage features join after the upgrade, as the previous release cannot use buckets: {cause}"
@@ -141,15 +138,6 @@ class StorageFeatures:
         for node in processes.nodes:
             await processes.start(node)
         await processes.wait_ready()
-
-    async def _wait_for_cluster_version(self) -> int:
-        """Wait until the new cluster has raised its version, and return that. A very old release reports none."""
-        async with asyncio.timeout(_TIMEOUT_MS / 1000):
-            while (version := (await self._run_context.admin.cluster.describe()).version) is not None:
-                if version.version == version.newest and not version.unheard:
-                    return version.version
-                await asyncio.sleep(_POLL_S)
-        return 0
 
     async def fill(self, workloads: Workloads) -> None:
         """Fill the disks, let the features copy that, and add the load that replaces the oldest records."""

@@ -287,10 +287,3 @@ async def test_create_topics_tries_every_topic_and_raises_the_first_error(cluste
     assert refused.value.metadata["topic"] == "there"
     found = await client.admin.create_topics(["b", "c", "a"], exist_ok=True)
     assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 3), ("a", 3)]
-
-
-async def test_topic_setting_ignored_by_an_older_node_raises_cluster_too_old(cluster: Cluster, client: Client) -> None:
-    cluster.edits["CreateTopic"] = lambda response: response.ClearField("metadata_version")
-    with pytest.raises(errors.ClusterTooOld) as refused:
-        await client.admin.create_topic("brief", unused_ms=1_000)
-    assert refused.value.outcome is errors.Outcome.APPLIED

@@ -18,8 +18,10 @@ from raftmq.client.types import (
     PartitionDescription,
     TopicDescription,
 )
-from raftmq.common import rpc_methods
+from raftmq.health.types import ClusterVersion
 from tests.support.client.cluster import Cluster, Fault
+
+VERSION = ClusterVersion(17, 17)
 
 
 def view(
@@ -40,6 +42,7 @@ def view(
     partition = PartitionDescription(0, 1, leader, epoch, (1, 2, 3), (leader,) if leader else ())
     return ClusterDescription(
         "c", "local", nodes, controller, epoch, (TopicDescription("orders", 1, (partition,), 3, 2, 1024),),
+        VERSION,
         view=NodeView(node, f"0.{node}", links, index),
     )  # fmt: skip
 
@@ -74,21 +77,19 @@ def test_cluster_status_merged_from_all_nodes_uses_the_newest_metadata_if_there_
     old = view(1, None, index=3)
     new = view(2, None, index=8)
     assert merge_descriptions({1: old, 2: new}).nodes[1].software_version == "0.2"
-    empty = ClusterDescription("c", "local", (), None, 0, (), view=NodeView(4, "0.4"))
+    empty = ClusterDescription("c", "local", (), None, 0, (), VERSION, view=NodeView(4, "0.4"))
     assert len(merge_descriptions({1: old, 4: empty}).nodes) == 3
 
 
 async def test_cluster_status_lists_a_requested_node_as_unresponsive_if_no_other_node_can_reach_it(
     cluster: Cluster,
 ) -> None:
-    older = cluster.call(rpc_methods.DESCRIBE_CLUSTER)
-    older.ClearField("view")
-    cluster.script("DescribeCluster", None, None, Fault(answer=older))
+    cluster.script("DescribeCluster", None, None, Fault(refuse=raftmq.Unavailable("node 7 is unknown")))
     async with raftmq.connect(cluster.addresses) as client:
         survey = await client.cluster.survey(named=[1, 2, 7])
     assert sorted(survey.views) == [1, 2]
     assert list(survey.silent) == [7]
-    assert "is too old to forward the request" in survey.silent[7], "these nodes know nothing of handing it on"
+    assert "node 7 is unknown" in survey.silent[7]
     assert cluster.count("DescribeCluster") == 3
 
 

@@ -18,12 +18,11 @@ from tests.support.client.leases import Partition, until
 class PiggybackPartition(Partition):
     """A partition that accepts acknowledgements in receive requests or, like an older node, ignores them."""
 
-    def __init__(self, messages: int, *, is_earlier: bool = False) -> None:
+    def __init__(self, messages: int) -> None:
         super().__init__(messages)
         self.calls: list[str] = []
         self.failure: RaftmqError | None = None
         """Of the next poll that acknowledges something."""
-        self._is_earlier = is_earlier
 
     async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
         acks = list(getattr(request, "acks", ()))
@@ -32,11 +31,7 @@ class PiggybackPartition(Partition):
             failure = self.failure
             self.failure = None
             raise failure
-        answer = await super().to_partition(topic, partition, method, request, **more)
-        if acks and not self._is_earlier:
-            self.acked += acks
-            answer.acked.SetInParent()
-        return answer
+        return await super().to_partition(topic, partition, method, request, **more)
 
 
 async def handled(partition: Partition, most: int, concurrency: int, prefetch: int | None = None) -> list[int]:
@@ -61,13 +56,6 @@ async def test_worker_piggybacks_acks_on_its_next_receive() -> None:
     assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
 
 
-async def test_queue_worker_sends_separate_ack_calls_to_a_node_too_old_for_piggybacked_acks() -> None:
-    partition = PiggybackPartition(40, is_earlier=True)
-    assert await handled(partition, 40, concurrency=10, prefetch=10) == [*range(40)]
-    assert [call for call in partition.calls if call.startswith("Receive")].count("Receive 10") == 1, "tried once"
-    assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
-
-
 async def test_acks_piggybacked_on_a_failed_receive_are_resent() -> None:
     partition = PiggybackPartition(20)
     partition.failure = Unavailable("the connection broke")
@@ -83,7 +71,7 @@ class SlowToSettle(Partition):
         self.settles = asyncio.Event()
 
     async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
-        if isinstance(request, queue_pb2.AckRequest):
+        if isinstance(request, queue_pb2.AckRequest) or getattr(request, "acks", ()):
             await self.settles.wait()
         return await super().to_partition(topic, partition, method, request, **more)
 
@@ -96,7 +84,7 @@ async def test_queue_worker_handles_the_next_message_without_waiting_for_the_pre
     async def handle(message: QueueMessage) -> None:
         offsets.append(message.offset)
 
-    async with partition.worker() as worker:
+    async with partition.worker(prefetch=3) as worker:
         running = asyncio.create_task(worker.run(handle, stop=stop))
         await until(lambda: len(offsets) == 3)
         assert partition.acked == []
@@ -250,9 +238,10 @@ async def test_queue_worker_logs_only_the_rejected_acks_of_a_batch(caplog: pytes
 
     async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
         response = await Partition.to_partition(partition, topic, 0, method, request, **more)
-        if isinstance(request, queue_pb2.AckRequest) and b"4" in request.tokens:
+        is_receive = isinstance(request, queue_pb2.ReceiveRequest)
+        if b"4" in (tokens := list(request.acks if is_receive else request.tokens)):
             error = grpc_status.to_message(LeaseExpired("the lease has ended"))
-            response.failures.add(position=list(request.tokens).index(b"4"), error=error)
+            (response.acked if is_receive else response).failures.add(position=tokens.index(b"4"), error=error)
         return response
 
     partition.to_partition = to_partition  # type: ignore[method-assign]

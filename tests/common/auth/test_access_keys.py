@@ -18,7 +18,7 @@ from raftmq.common.auth.access_keys import (
 )
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.scram import make_verifiers
-from raftmq.core.metadata import events, feature_gates
+from raftmq.core.metadata import events
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import (
     KEYS_OF_USER_MAX,
@@ -118,11 +118,6 @@ async def test_access_key_secret_is_not_stored_in_metadata_and_cannot_be_verifie
     key = await keyed.add()
     stored, (seed,) = events.encode(keyed.log), parse_seeds(keyed.file.read_bytes()).values()
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
-    assert (
-        feature_gates.required_version(keyed.log[0])
-        == feature_gates.required_version(*withdraw_key(keyed.image, key[0]))
-        == 12
-    )
     keyed.write(new_seed())
     with pytest.raises(Unavailable, match="this node lacks the seed"):
         await keyed.user(*key)

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.producer_id_ownership import ProducerOwners
-from raftmq.errors import ClusterTooOld, NotReady, PermissionDenied
+from raftmq.errors import NotReady, PermissionDenied
 
 BILLING = Caller.user("billing")
 OTHER = Caller.user("other")
@@ -37,12 +37,6 @@ async def test_producer_id_is_usable_only_by_its_owner_on_every_node() -> None:
         with pytest.raises(PermissionDenied) as refused:
             cluster.owners.check(OTHER, producer, "f")
         assert refused.value.field == "f"
-
-
-async def test_producer_id_allocated_on_an_older_cluster_version_has_no_owner_and_any_user_may_use_it() -> None:
-    cluster = Cluster(error=ClusterTooOld("7"))
-    assert await cluster.owners.tag_with_owner(BILLING, 7) == 7
-    cluster.owners.check(OTHER, 7, "f")
 
 
 async def test_producer_id_owner_check_raises_not_ready_until_the_cluster_secret_is_known() -> None:

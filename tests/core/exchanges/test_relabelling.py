@@ -7,7 +7,6 @@ from functools import reduce
 
 import pytest
 
-from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import (
     LABEL_BYTES_MAX,
@@ -16,7 +15,6 @@ from raftmq.core.metadata.exchanges import (
     BindingAdded,
     ExchangeDeclared,
     ExchangeKind,
-    ExchangeRelabelled,
     relabel_exchange,
     replace_binding,
 )
@@ -49,10 +47,8 @@ def test_binding_replacement_is_idempotent_and_fails_if_the_old_binding_was_repl
         replace_binding(image, "e", OLD, THIRD)
 
 
-def test_sns_metadata_on_an_exchange_is_exempt_from_the_size_limit_and_needs_cluster_version_12() -> None:
+def test_sns_metadata_on_an_exchange_is_exempt_from_the_size_limit() -> None:
     long = "x" * (LABEL_BYTES_MAX + 1)
     with pytest.raises(InvalidArgument):
         relabel_exchange(IMAGE, "e", "old", long)
     assert relabel_exchange(IMAGE, "e", "old", SNS + long)
-    newer = BindingAdded("e", Binding(exchange="e", label=SNS)), ExchangeRelabelled("e", "")
-    assert [feature_gates.required_version(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]

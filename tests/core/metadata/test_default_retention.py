@@ -30,7 +30,7 @@ POLICY = TopicPolicy(retention_ms=1_000)
 def test_default_retention_skips_amqp_and_sqs_queues_compacted_topics_and_topics_with_explicit_retention(
     fields: dict[str, Any], retention_ms: int
 ) -> None:
-    image = cluster(3)
+    image = cluster(3).replay(ClusterVersionRaised(17))
     image = replayed(image, create_topic(image, CreateTopic("orders", **fields), POLICY))
     image = replayed(image, alter_topic(image, AlterTopic("orders", {"max_batch_bytes": 2048}), POLICY))
     assert image.topics["orders"].settings.retention_ms == retention_ms
@@ -39,7 +39,7 @@ def test_default_retention_skips_amqp_and_sqs_queues_compacted_topics_and_topics
 
 @pytest.mark.parametrize(("changes", "keeps"), [({"retention_ms": 5}, True), ({"keeps_unfinished": False}, False)])
 def test_only_an_explicit_choice_gives_up_unfinished_messages(changes, keeps) -> None:
-    image = cluster(3)
+    image = cluster(3).replay(ClusterVersionRaised(17))
     image = replayed(image, create_topic(image, CreateTopic("orders"), POLICY))
     image = replayed(image, alter_topic(image, AlterTopic("orders", changes), POLICY))
     assert image.topics["orders"].settings.keeps_unfinished == keeps

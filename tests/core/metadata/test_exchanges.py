@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftmq.core.exchanges import Router
-from raftmq.core.metadata import exchanges, feature_gates
+from raftmq.core.metadata import exchanges
 from raftmq.core.metadata.events import Event, TopicDeleted
 from raftmq.core.metadata.exchanges import (
     Binding,
@@ -261,11 +261,6 @@ def test_redeclaring_an_exchange_with_different_metadata_keeps_the_original_meta
     image = after(IMAGE, declare_exchange(IMAGE, ExchangeDeclared("new", FANOUT, label="first")))
     assert declare_exchange(image, ExchangeDeclared("new", FANOUT, label="second")) == []
     assert image.exchanges["new"].label == "first"
-
-
-def test_metadata_on_exchanges_and_bindings_requires_the_cluster_version_that_added_amqp() -> None:
-    labelled = ExchangeDeclared("new", FANOUT, label="x"), BindingAdded("spare", Binding(topic="orders", label="x"))
-    assert [feature_gates.required_version(event) for event in labelled] == [feature_gates.AMQP] * 2
 
 
 @pytest.mark.parametrize("seed", range(10))

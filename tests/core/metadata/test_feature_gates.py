@@ -9,23 +9,18 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
 from raftmq.core.metadata import feature_gates
-from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import (
     ClusterVersionRaised,
-    Event,
     NodeFenced,
     OperationKind,
     OperationStarted,
-    PartitionsAdded,
     TopicAltered,
     TopicCreated,
 )
-from raftmq.core.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeDeleted, ExchangeKind
+from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.feature_gates import UpgradeHold, VersionStatus
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
-from raftmq.core.metadata.quota import ClientQuotaDeleted
-from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.decisions import registration, replayed, replica
@@ -33,8 +28,7 @@ from tests.support.metadata.decisions import registration, replayed, replica
 MEMBERS = [replica(1), replica(2)]
 EXCHANGE = ExchangeDeclared("events", ExchangeKind.FANOUT, "")
 CREATED = TopicCreated(1, "orders", 3, (), TopicSettings(2, 1024))
-ALTERED = TopicAltered(1, TopicSettings(2, 1024))
-LIMITED = TopicSettings(2, 1024, max_depth_records=1)
+KEEPING = TopicSettings(2, 1024, keeps_unfinished=True)
 NEW_DISK = ReplicaId(NodeId(3), StoreId(99))
 
 
@@ -49,51 +43,42 @@ def nodes(*versions: int) -> MetadataImage:
     ("event", "version"),
     [
         (NodeFenced(NodeId(1)), 1),
-        (CREATED, 1),
-        (ALTERED, 1),
-        (dataclasses.replace(CREATED, settings=LIMITED), 2),
-        (dataclasses.replace(ALTERED, settings=LIMITED), 2),
-        (dataclasses.replace(CREATED, settings=TopicSettings(2, 1024, sample_one_in=7)), 2),
-        (dataclasses.replace(ALTERED, settings=TopicSettings(2, 1024, sample_one_in=7)), 2),
-        (dataclasses.replace(CREATED, settings=TopicSettings(2, 1024, cleanup_policy="compact")), 10),
-        (dataclasses.replace(ALTERED, settings=TopicSettings(2, 1024, delete_retention_ms=0)), 10),
-        (dataclasses.replace(CREATED, kind=TopicKind.CONSUMER_GROUPS), 2),
-        (EXCHANGE, 2),
-        (ExchangeDeleted("events"), 2),
-        (BindingAdded("events", Binding(topic="orders")), 2),
-        (QueueGroupSet(1, 1, "workers", QueueSettings()), 2),
-        (QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1)), 5),
-        (QueueGroupSet(1, 1, "workers", QueueSettings(sample_one_in=7)), 5),
-        (QueueGroupDeleted(1), 2),
-        (ClientQuotaDeleted("somebody"), 2),
-        (RulesSet(()), 7),
-        (PartitionsAdded(1, (), 5), 8),
+        (registration(1), 1),
+        (registration(1001, parent=NodeId(1)), 16),
+        (CREATED, 16),
+        (EXCHANGE, 16),
+        (QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1)), 16),
+        (dataclasses.replace(CREATED, settings=KEEPING), 17),
+        (TopicAltered(1, KEEPING), 17),
     ],
 )
 def test_each_metadata_event_type_maps_to_its_minimum_cluster_version(event: Any, version: int) -> None:
     assert feature_gates.required_version(event) == version
 
 
-def test_using_a_feature_that_all_nodes_support_first_raises_the_cluster_version() -> None:
-    image = nodes(2, 2)
-    assert feature_gates.gate_events(image, MEMBERS, [CREATED]) == [CREATED]
-    decided: list[Event] = [CREATED, EXCHANGE]
-    assert feature_gates.gate_events(image, MEMBERS, decided) == [ClusterVersionRaised(2), *decided]
-    assert feature_gates.gate_events(image.replay(ClusterVersionRaised(2)), MEMBERS, decided) == decided
-
-
 def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
+    image = nodes(17, 16, 16).replay(ClusterVersionRaised(16))
     with pytest.raises(ClusterTooOld, match="which node 2, 3 does not support") as refused:
-        feature_gates.gate_events(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
-    assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
+        feature_gates.check_events(image, MEMBERS, [TopicAltered(1, KEEPING)])
+    assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "17", "cluster_version": "16"}
     assert not refused.value.retriable
-    assert feature_gates.gate_events(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
+    feature_gates.check_events(image, MEMBERS, [CREATED])
 
 
-def test_version_gated_feature_raises_not_ready_until_every_member_node_has_registered() -> None:
-    with pytest.raises(NotReady, match="node 2 has yet to register"):
-        feature_gates.gate_events(nodes(2), MEMBERS, [EXCHANGE])
-    assert not feature_gates.common_version(nodes(2), MEMBERS)
+def test_new_cluster_changes_nothing_until_every_member_has_registered() -> None:
+    with pytest.raises(NotReady, match="node 2 has not registered yet"):
+        feature_gates.check_events(nodes(17), MEMBERS, [CREATED])
+    assert feature_gates.initial_raise(nodes(17), MEMBERS) == []
+
+
+@pytest.mark.parametrize("version", [6, 15])
+def test_older_data_is_raised_to_the_minimum_without_waiting_for_any_node(version: int) -> None:
+    image = replayed(nodes(17, version), [ClusterVersionRaised(version), NodeFenced(NodeId(2))])
+    with pytest.raises(NotReady, match="must be at least 16"):
+        feature_gates.check_events(image, MEMBERS, [CREATED])
+    raised = feature_gates.initial_raise(image, MEMBERS)
+    assert raised == [ClusterVersionRaised(16)]
+    assert feature_gates.initial_raise(replayed(image, raised), MEMBERS) == []
 
 
 def test_cluster_version_rises_to_the_highest_that_all_nodes_support_and_never_falls() -> None:
@@ -113,43 +98,42 @@ WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 
 def test_new_cluster_adopts_the_highest_cluster_version_its_nodes_support_without_a_waiting_period() -> None:
-    image = nodes(6, 6)
-    assert feature_gates.upgrade_hold(image, MEMBERS, WINDOWS, 0) is None
-    assert feature_gates.gate_events(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
+    assert feature_gates.upgrade_hold(nodes(17, 17), MEMBERS, WINDOWS, 0) is None
+    assert feature_gates.initial_raise(nodes(17, 17), MEMBERS) == [ClusterVersionRaised(17)]
+    assert feature_gates.initial_raise(nodes(17, 16), MEMBERS) == [ClusterVersionRaised(16)]
 
 
 def test_cluster_version_is_not_raised_after_an_upgrade_until_the_downgrade_window_ends() -> None:
-    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, 0) == UpgradeHold(6, WEEK)
-    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == UpgradeHold(6, 1)
+    upgraded = nodes(17, 17).replay(ClusterVersionRaised(16))
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, 0) == UpgradeHold(17, WEEK)
+    assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == UpgradeHold(17, 1)
     assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS, WEEK) is None
-    half = nodes(6, 5).replay(ClusterVersionRaised(5))
+    half = nodes(17, 16).replay(ClusterVersionRaised(16))
     assert feature_gates.upgrade_hold(half, MEMBERS, WINDOWS, 0) is None
 
 
 def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline() -> None:
-    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
+    upgraded = nodes(17, 17).replay(ClusterVersionRaised(16))
     assert feature_gates.upgrade_hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == UpgradeHold(
-        6, None, held_by=(NodeId(1),)
+        17, None, held_by=(NodeId(1),)
     )
     down = upgraded.replay(NodeFenced(NodeId(2)))
-    assert feature_gates.upgrade_hold(down, MEMBERS, WINDOWS, 9 * WEEK) == UpgradeHold(6, None, away=(NodeId(2),))
+    assert feature_gates.upgrade_hold(down, MEMBERS, WINDOWS, 9 * WEEK) == UpgradeHold(17, None, away=(NodeId(2),))
 
 
 def test_feature_of_a_newer_cluster_version_is_rejected_while_a_downgrade_is_still_allowed() -> None:
-    upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
-    limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
-    with pytest.raises(ClusterTooOld, match="The cluster stays at 4 for now"):
-        feature_gates.gate_events(upgraded, MEMBERS, [limited])
-    assert feature_gates.gate_events(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
+    upgraded = nodes(17, 17).replay(ClusterVersionRaised(16))
+    with pytest.raises(ClusterTooOld, match="The cluster stays at 16 for now"):
+        feature_gates.check_events(upgraded, MEMBERS, [TopicAltered(1, KEEPING)])
+    feature_gates.check_events(upgraded, MEMBERS, [EXCHANGE])
 
 
 def test_operator_cannot_raise_the_cluster_version_beyond_node_support() -> None:
-    upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
-    assert feature_gates.raise_version(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
-    assert feature_gates.raise_version(5, upgraded, MEMBERS) == []
+    upgraded = nodes(17, 17).replay(ClusterVersionRaised(16))
+    assert feature_gates.raise_version(17, upgraded, MEMBERS) == [ClusterVersionRaised(17)]
+    assert feature_gates.raise_version(16, upgraded, MEMBERS) == []
     with pytest.raises(ClusterTooOld, match="which node 1, 2 does not support"):
-        feature_gates.raise_version(7, upgraded, MEMBERS)
+        feature_gates.raise_version(18, upgraded, MEMBERS)
 
 
 # -- who holds it back -------------------------------------------------------------------------------------------------
@@ -184,8 +168,8 @@ def test_cluster_version_is_not_raised_until_a_node_with_a_replaced_disk_registe
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not feature_gates.common_version(image, MEMBERS)
     assert feature_gates.version_status(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
-    with pytest.raises(NotReady, match="node 3 has yet to register"):
-        feature_gates.gate_events(image, MEMBERS, [EXCHANGE])
+    with pytest.raises(NotReady, match="node 3 has not registered yet"):
+        feature_gates.check_events(image, MEMBERS, [EXCHANGE])
     image = image.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common_version(image, MEMBERS) == 2
 

@@ -12,15 +12,15 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId
 from raftmq.common.process_layout import process_ids
-from raftmq.core.metadata import cluster_operations, feature_gates, nodes, topics
+from raftmq.core.metadata import cluster_operations, nodes, topics
 from raftmq.core.metadata.balance import Measurements, plan_balance
-from raftmq.core.metadata.events import AssignmentChanged, ClusterVersionRaised, NodeFenced, NodeRegistered
+from raftmq.core.metadata.events import AssignmentChanged, NodeFenced, NodeRegistered
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.placement import plan_voters
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.errors import ClusterTooOld, InvalidArgument, NotEnoughReplicas, NotReady, PreconditionFailed
+from raftmq.errors import InvalidArgument, NotEnoughReplicas, NotReady, PreconditionFailed
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import POLICY, registration, replayed, replica
 
@@ -216,9 +216,3 @@ def test_extra_broker_process_cannot_register_before_its_parent_node_or_change_i
         nodes.register_node(cluster(1), process(1002))
     with pytest.raises(PreconditionFailed, match="must stay a process of node 1"):
         nodes.register_node(cluster(2), replace(process(1001), parent=NodeId(0)))
-
-
-def test_registering_an_extra_broker_process_at_cluster_version_12_raises_cluster_too_old() -> None:
-    image = cluster(1).replay(ClusterVersionRaised(12))
-    with pytest.raises(ClusterTooOld):
-        feature_gates.gate_events(image, [replica(1)], nodes.register_node(image, process(1001)))

@@ -11,10 +11,10 @@ import pytest
 
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.virtual_hosts import DEFAULT_VHOST
-from raftmq.core.metadata import feature_gates, policies
+from raftmq.core.metadata import policies
 from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policies import PolicyDeleted, PolicySet, matching_policies, set_policy
+from raftmq.core.metadata.policies import PolicySet, matching_policies, set_policy
 from raftmq.core.metadata.policy_definitions import effective_arguments, effective_settings
 from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, policy_update_events
 from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
@@ -194,20 +194,9 @@ def test_at_the_queue_policy_limit_a_new_policy_is_rejected_but_replacing_one_is
         set_policy(image, policy("two", r"^jobs\.", {}))
 
 
-def test_queue_policy_metadata_events_require_the_cluster_version_that_added_policies() -> None:
-    given = policy("ttl", "", {"message-ttl": 5})
-    events = [given, *policy_update_events(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
-    assert [feature_gates.required_version(event) for event in events] == [feature_gates.POLICIES] * 4
-
-
 @pytest.mark.parametrize(("own_ms", "expected_ms"), [(QueueSettings().alert_after_ms, 900_000), (0, 0), (5_000, 5_000)])
 def test_policy_sets_a_queues_alert_threshold_only_if_the_queue_has_not_set_its_own(
     own_ms: int, expected_ms: int
 ) -> None:
     settings = effective_settings("work", QueueSettings(alert_after_ms=own_ms), {"alert-after": 900_000}, None)
     assert settings.alert_after_ms == expected_ms
-
-
-def test_alert_threshold_policy_needs_a_newer_cluster_version_than_a_max_length_policy() -> None:
-    needed = [feature_gates.required_version(policy("p", "", {key: 1})) for key in ("max-length", "alert-after")]
-    assert needed == [feature_gates.POLICIES, feature_gates.ALERT_THRESHOLDS]

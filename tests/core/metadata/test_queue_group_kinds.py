@@ -10,11 +10,10 @@ import pytest
 
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.core.metadata.events import ClusterVersionRaised
-from raftmq.core.metadata.feature_gates import GROUP_COLONS, GROUP_KINDS, required_version
-from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.image import QUEUE_GROUP_KINDS, MetadataImage
 from raftmq.core.metadata.policies import PolicySet
 from raftmq.core.metadata.policy_reconciliation import policy_events_for_change, policy_update_events
-from raftmq.core.metadata.queue_groups import QueueGroupSet, check_settings
+from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.topics import CreateTopic, create_topic
 from raftmq.errors import InvalidArgument
@@ -116,17 +115,11 @@ OF_SHARE_GROUP = QueueSettings(attempts_max=0, deliveries_max=5, at_end="drop")
 def test_cluster_version_upgrade_classifies_each_existing_group_as_a_queue_or_a_share_group(
     settings: QueueSettings, topics: tuple[str, ...], kind: str
 ) -> None:
-    image = replace(with_topic(TopicSettings(), billing=settings), cluster_version=GROUP_KINDS - 1)
+    image = replace(with_topic(TopicSettings(), billing=settings), cluster_version=QUEUE_GROUP_KINDS - 1)
     image = governed(replayed(image, [ShareGroupSet("billing", True, topics)]), {"max-length": 9})
-    decided = [ClusterVersionRaised(GROUP_KINDS)]
+    decided = [ClusterVersionRaised(QUEUE_GROUP_KINDS)]
     raised = replayed(image, decided)
     raised = replayed(raised, policy_events_for_change(image, raised, decided))
     (group,) = raised.queue_groups.values()
     assert group.own_settings == replace(settings, kind=kind)
     assert bool(group.settings.max_depth_records) == bool(raised.topics["orders"].policy) == (kind == "queue")
-
-
-def test_share_group_type_idle_timeout_and_colons_in_group_names_are_gated_by_cluster_version() -> None:
-    events = QueueGroupSet(1, 1, "billing", QueueSettings(kind="share")), ShareGroupSet("billing", True, idle_ms=1)
-    assert [required_version(event) for event in events] == [GROUP_KINDS] * 2
-    assert required_version(QueueGroupSet(1, 1, "orders:prod", PLAIN)) == GROUP_COLONS

@@ -25,13 +25,12 @@ from raftmq.core.metadata.exchanges import (
     ExchangeDeleted,
     ExchangeKind,
 )
-from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import REPLICATION_FACTORS
 from raftmq.core.metadata.incarnations import INCARNATIONS
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.core.metadata.snapshot_codec import Table
-from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.metadata.state_machine import METADATA_SNAPSHOTS, MetadataMachine
 from raftmq.core.metadata.users import SessionKeySet
 from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDeleted
 from raftmq.core.raft.types import EntryKind

@@ -8,9 +8,8 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.auth.principals import ANONYMOUS
-from raftmq.core.metadata import feature_gates, streams
+from raftmq.core.metadata import streams
 from raftmq.core.metadata.events import MirrorSourceSet, TopicAltered
-from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicySet, validate_policy
 from raftmq.core.metadata.policy_reconciliation import policy_update_events
@@ -32,11 +31,6 @@ POLICY = PolicySet("/", "all", "", json.dumps({"max-age": "1h", "max-length-byte
 def with_policy(settings: TopicSettings) -> MetadataImage:
     image = replayed(image_of(created(1, "log", 1)), [TopicAltered(1, settings), POLICY])
     return replayed(image, policy_update_events(image, ["log"]))
-
-
-def test_streams_and_consistent_hash_exchanges_need_cluster_version_15() -> None:
-    events = (TopicAltered(1, SETTINGS), ExchangeDeclared("ring", ExchangeKind.CONSISTENT_HASH, label="amqp"))
-    assert {*map(feature_gates.required_version, (*events, replace(created(1, "log", 1), settings=SETTINGS)))} == {15}
 
 
 @pytest.mark.parametrize("label", ["", "stream", '["stream"]', '{"arguments": "stream"}', Declaration("stream").label])

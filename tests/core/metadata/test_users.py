@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.auth.scram import Verifier, make_verifier, make_verifiers
-from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import (
@@ -136,5 +135,5 @@ def test_altering_one_scram_mechanism_keeps_the_other() -> None:
     assert alter_verifiers(image, "clerk", (new,), (), b"") == [UserSet("clerk", 2, (sha_256, new))]
     assert alter_verifiers(image, "clerk", (sha_512,), (), b"") == []
     (single,) = alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256"], b"")
-    assert (single.verifiers, feature_gates.required_version(single)) == ((sha_512,), feature_gates.SINGLE_VERIFIERS)
+    assert single.verifiers == (sha_512,)
     assert alter_verifiers(image, "clerk", (), ["SCRAM-SHA-256", "SCRAM-SHA-512"], b"") == [UserDeleted("clerk")]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, all_rules
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import ClusterVersionRaised
-from raftmq.core.metadata.feature_gates import VIRTUAL_HOST_ACLS
+from raftmq.core.metadata.feature_gates import MIN_VERSION
 from raftmq.core.metadata.virtual_host_deletion import delete_virtual_host
 from raftmq.core.metadata.virtual_hosts import VirtualHostCreated
 from tests.support.metadata.decisions import replayed
@@ -21,8 +21,8 @@ OF_TENANT = {
 }
 
 
-def rules_after_deletion(rules: set[Rule], version: int = VIRTUAL_HOST_ACLS) -> set[Rule]:
-    image = image_of(ClusterVersionRaised(version), VirtualHostCreated("live"), RulesSet(tuple(rules)))
+def rules_after_deletion(rules: set[Rule]) -> set[Rule]:
+    image = image_of(ClusterVersionRaised(MIN_VERSION), VirtualHostCreated("live"), RulesSet(tuple(rules)))
     return set(all_rules(replayed(image, delete_virtual_host(image, "live", force=False)).rules))
 
 
@@ -45,7 +45,3 @@ def test_virtual_host_deletion_keeps_its_deny_acls_if_a_wildcard_acl_would_other
     }
     mixed = Rule("ann", Resource.TOPIC, "live~*", allow=WRITE, deny=READ)
     assert rules_after_deletion({*kept, mixed}) == {*kept, Rule(*mixed.key, deny=READ)}
-
-
-def test_virtual_host_deletion_keeps_acl_rules_at_an_older_cluster_version() -> None:
-    assert rules_after_deletion(OF_TENANT, VIRTUAL_HOST_ACLS - 1) == OF_TENANT

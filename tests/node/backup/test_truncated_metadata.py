@@ -11,9 +11,8 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, LogIndex
 from raftmq.core.metadata.events import ClusterVersionRaised
-from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.quota import ClientQuotaSet
-from raftmq.core.metadata.state_machine import MetadataMachine
+from raftmq.core.metadata.state_machine import METADATA_SNAPSHOTS, MetadataMachine
 from raftmq.core.raft.types import Membership, SnapshotMeta
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.placeholders import placeholder

@@ -253,8 +253,6 @@ async def test_cluster_version_lists_the_nodes_that_block_an_upgrade(node: Node)
     description = protobuf_conversion.cluster(answer)
     assert description.version == ClusterVersion(2, 3, (2,), (3,))
     assert [node.max_cluster_version for node in description.nodes] == [3, 2, 3]
-    answer.ClearField("version")
-    assert protobuf_conversion.cluster(answer).version is None
 
 
 async def test_describe_cluster_shows_a_postponed_cluster_version_upgrade_until_an_operator_raises_it(

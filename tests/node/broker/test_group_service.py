@@ -8,7 +8,6 @@ import pytest
 
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId
-from raftmq.core.metadata.feature_gates import OFFSETS_LEFT
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import (
@@ -81,7 +80,6 @@ async def test_consumer_group_can_be_deleted_only_without_members(node: Node) ->
 async def test_offsets_can_be_deleted_only_for_a_topic_that_no_member_reads(node: Node) -> None:
     lead(node)
     await join(node)
-    node.cluster.image = replace(node.cluster.image, cluster_version=OFFSETS_LEFT)
     offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
     await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
     left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from raftmq.common.ids import GroupId, ProducerId, Term
-from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError, UnknownMember
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.partition.leader.transactions import TransactionEnd
@@ -26,7 +23,6 @@ PRODUCER = 1001
 def transactions(node: Node) -> FakeTransactions:
     """The node coordinates all groups, and leads all partitions; the coordinators of transactions are fakes."""
     lead(node)
-    node.cluster.image = replace(node.cluster.image, cluster_version=TRANSACTIONS)
     node.view.transactions = found = FakeTransactions()
     return found
 

@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
-from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.node.broker import produce
+from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
@@ -83,14 +81,6 @@ def test_fetch_hides_a_records_deduplication_id_and_reusing_that_id_for_a_whole_
     assert batch.header.ByteSize() == size
     with pytest.raises(InvalidArgument, match=r"message id .* was already used for a different batch"):
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
-
-
-def test_per_record_deduplication_ids_are_rejected_at_an_older_cluster_version(
-    queues: Queues, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(produce, "RECORD_IDS", CLUSTER_VERSION + 1)
-    with pytest.raises(ClusterTooOld):
-        queues.call("Broker/Produce", request_with_ids("a"))
 
 
 def test_queue_seek_can_clear_deduplication_ids_of_skipped_records_but_not_of_whole_batches(queues: Queues) -> None:

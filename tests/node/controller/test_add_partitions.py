@@ -9,11 +9,9 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.core.metadata import feature_gates
-from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.topics import AlterTopic
-from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.errors import InvalidArgument
 from raftmq.node.broker.deduplication import former_partition_counts
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
@@ -60,18 +58,6 @@ def test_long_poll_returns_at_once_when_partitions_are_added() -> None:
             return int((await waiting).header.topic_partitions)
 
         assert cluster.do(2, fetch_while_growing(), seconds=2) == 2
-
-
-def test_adding_partitions_is_rejected_at_an_older_cluster_version() -> None:
-    with running() as cluster:
-        cluster.create_topic("orders", 2)
-        leader = cluster.leader()
-        older = feature_gates.MORE_PARTITIONS - 1
-        if cluster.image(leader).cluster_version < older:
-            cluster.do(leader, cluster.at(leader).decide(lambda _: [ClusterVersionRaised(older)], 10_000))
-        assert cluster.image(leader).cluster_version == older
-        with pytest.raises(ClusterTooOld):
-            grow(cluster, 3)
 
 
 def produce(cluster: Nodes, message_id: str, *keys: bytes) -> dict[int, tuple[int, bool]]:

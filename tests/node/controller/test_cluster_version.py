@@ -9,16 +9,15 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
-from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind, declare_exchange
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, UpgradeHold, VersionStatus
-from raftmq.core.metadata.queue_groups import SetQueueGroup
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, MIN_VERSION, UpgradeHold, VersionStatus
+from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import ClusterTooOld
 from raftmq.node import wiring
 from raftmq.node.controller import control_loop
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.status import ReplicaStatus
 from raftmq.server.observe.node_components import NodeParts
-from raftmq.v1 import admin_pb2, exchanges_pb2
+from raftmq.v1 import admin_pb2
 from tests.node.controller.nodes import Nodes, running
 
 pytestmark = pytest.mark.extended
@@ -29,22 +28,22 @@ OLD = 3
 
 @pytest.fixture
 def old(monkeypatch: pytest.MonkeyPatch) -> set[int]:
-    """Nodes that claim to understand version 1 only, when they start."""
+    """Nodes that claim to understand only the minimum version, when they start."""
     numbers = {OLD}
     registration = control_loop.registration
 
     def claimed(config: Any, me: Any, boot: Any) -> Any:
         honest = registration(config, me, boot)
-        return replace(honest, max_cluster_version=1) if me.node in numbers else honest
+        return replace(honest, max_cluster_version=MIN_VERSION) if me.node in numbers else honest
 
     monkeypatch.setattr(wiring, "registration", claimed)
     return numbers
 
 
-def declare(cluster: Nodes) -> None:
+def use_new_feature(cluster: Nodes, *, validate_only: bool = False) -> None:
     leader = cluster.leader()
-    wish = ExchangeDeclared("events", ExchangeKind.FANOUT)
-    cluster.do(leader, cluster.at(leader).decide(lambda image: declare_exchange(image, wish), 10_000))
+    change = AlterTopic("orders", {"keeps_unfinished": True})
+    cluster.do(leader, cluster.at(leader).alter_topic(change, 10_000, validate_only=validate_only))
 
 
 def test_requests_with_newer_fields_are_not_forwarded_to_an_older_controller(old: set[int]) -> None:
@@ -52,10 +51,8 @@ def test_requests_with_newer_fields_are_not_forwarded_to_an_older_controller(old
     with running() as cluster:
         asked = cluster.node_core(cluster.others(cluster.leader())[0]).dispatcher
         for method, request in (
-            ("Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t", queue_groups=[{"name": "g"}])),
-            ("Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="t", unused={"seconds": 1})),
-            ("Exchanges/DeclareExchange", exchanges_pb2.DeclareExchangeRequest(name="x", label="text")),
-            ("Exchanges/Bind", exchanges_pb2.BindRequest(exchange="x", binding={"label": "text"})),
+            ("Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t", keeps_unfinished=True)),
+            ("Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="t", keeps_unfinished=True)),
         ):
             with pytest.raises(ClusterTooOld):
                 asked._route_request(rpc_methods.BY_PATH[f"/raftmq.v1.{method}"], request)
@@ -66,24 +63,26 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
     with running() as cluster:
         cluster.create_topic("orders")
         cluster.pass_time(5)
-        assert cluster.image(1).cluster_version == 1
-        standing = VersionStatus(1, CLUSTER_VERSION, (NodeId(OLD),), ())
+        assert cluster.image(1).cluster_version == MIN_VERSION
+        standing = VersionStatus(MIN_VERSION, CLUSTER_VERSION, (NodeId(OLD),), ())
         assert [cluster.at(number).version_status() for number in (1, 2, OLD)] == [standing] * 3
         cluster.stop(OLD)
         cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].fenced)
         cluster.pass_time(2)
-        assert cluster.image(1).cluster_version == 1, "a node that is down blocks the upgrade"
+        assert cluster.image(1).cluster_version == MIN_VERSION, "a node that is down blocks the upgrade"
         cluster.nodes[OLD].boot()
         cluster.until(lambda: not cluster.image(1).nodes[NodeId(OLD)].fenced)
-        for wanted in (declare, _queue_group, _validated, _consumer_groups):
+        for validate_only in (True, False):
             with pytest.raises(ClusterTooOld) as refused:
-                wanted(cluster)
+                use_new_feature(cluster, validate_only=validate_only)
             assert refused.value.metadata["nodes"] == str(OLD)
         old.clear()
         cluster.restart(OLD)
+        cluster.until(lambda: all(cluster.at(node).upgrade.hold_reason() for node in cluster.up()))
+        leader = cluster.leader()
+        cluster.do(leader, cluster.at(leader).upgrade.finish(CLUSTER_VERSION, 10_000))
         cluster.until(lambda: all(cluster.image(node).cluster_version == CLUSTER_VERSION for node in (1, 2, OLD)))
-        for wanted in (declare, _queue_group, _validated, _consumer_groups):
-            wanted(cluster)
+        use_new_feature(cluster)
         # There is no way back.
         old.add(OLD)
         cluster.restart(OLD)
@@ -91,7 +90,7 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
         assert cluster.image(1).nodes[NodeId(OLD)].max_cluster_version == CLUSTER_VERSION
         assert cluster.image(1).nodes[NodeId(OLD)].boot_count < cluster.process(OLD).info.boot
         old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), node_core=cluster.node_core(OLD))
-        assert old_node.state().trouble.endswith("this node supports only up to 1: upgrade it")
+        assert old_node.state().trouble.endswith("this node supports only up to 16: upgrade it")
         # And what it meets there that it cannot read halts its replicas.
         cluster.group(OLD).status = ReplicaStatus.HALTED
         cluster.group(OLD).halt_reason = "an event without content"
@@ -141,19 +140,3 @@ def test_nodes_can_be_downgraded_until_the_cluster_version_rises(monkeypatch: py
         cluster.pass_time(10)
         assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1, "the timer restarts"
         cluster.until(lambda: cluster.image(1).cluster_version == CLUSTER_VERSION)
-
-
-def _queue_group(cluster: Nodes) -> None:
-    leader = cluster.leader()
-    cluster.do(leader, cluster.at(leader).queue_groups.ensure("orders", "workers", 10_000))
-
-
-def _validated(cluster: Nodes) -> None:
-    leader = cluster.leader()
-    wish = SetQueueGroup("orders", "others")
-    cluster.do(leader, cluster.at(leader).queue_groups.set(wish, 10_000, validate_only=True))
-
-
-def _consumer_groups(cluster: Nodes) -> None:
-    leader = cluster.leader()
-    cluster.do(leader, cluster.at(leader).ensure_groups_topic(10_000))

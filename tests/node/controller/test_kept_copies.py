@@ -12,7 +12,7 @@ from raftmq.node.controller.reassignment_driver import next_membership_step, rol
 from raftmq.node.io_interfaces import StateKind, StorageError
 from raftmq.node.replica import replica_scan, requested_scans
 from raftmq.node.replica.membership import Configuration
-from raftmq.node.replica.requested_scans import VERIFY_REPLICA, RequestedScans
+from raftmq.node.replica.requested_scans import RequestedScans
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.controller.operations import ask, until_over
 from tests.support.replica.host import GROUP
@@ -76,10 +76,6 @@ def expect_wait(cluster, operation, seconds=5):
 
 def slow_down(cluster, number, seconds_per_step=2):
     cluster.node_core(number).requested_scans.bytes_per_s = replica_scan.STEP_COST_BYTES / seconds_per_step
-
-
-def make_old(cluster, number):
-    del cluster.node_core(number).peer_methods._handlers[VERIFY_REPLICA.name]
 
 
 def prevent_repair(cluster, number):
@@ -263,18 +259,6 @@ def test_verifications_of_many_partitions_share_one_rate(cluster):
     began = clock()
     finish(cluster, ask(cluster, "change_replication_factor", "many", 3))
     assert clock() - began >= 12 * 3 / 4 * 2 * 0.5  # A scan has at least two steps.
-
-
-def test_node_of_an_earlier_release_stops_a_lower_factor_but_no_move(cluster):
-    old = follower(cluster)
-    if (target := spare(cluster)) != cluster.leader():
-        make_old(cluster, target)
-    make_old(cluster, old)
-    finish(cluster, keep(cluster, cluster.lead, old, target))
-    operation = keep(cluster, old)
-    assert f"node {old} must be upgraded before it can verify" in expect_wait(cluster, operation)
-    cluster.restart(old)
-    finish(cluster, operation)
 
 
 def test_two_dead_nodes_are_drained_one_after_the_other():

@@ -13,9 +13,9 @@ from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.core.metadata.events import Event, NodeRegistered
 from raftmq.core.metadata.exchanges import Binding, BindingAdded, BindingRemoved, ExchangeDeclared, ExchangeKind
-from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
+from raftmq.core.metadata.state_machine import METADATA_SNAPSHOTS
 from raftmq.core.metadata.users import UserDeleted, UserSet
 from raftmq.node import wiring
 from raftmq.node.controller import control_loop

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
-from raftmq.core.metadata import feature_gates
-from raftmq.core.metadata.image import REPLICATION_FACTORS, OperationState, TopicRecord
+from raftmq.core.metadata.image import OperationState, TopicRecord
 from raftmq.core.metadata.min_in_sync import fit_to_replicas
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import DeadlineExceeded, PreconditionFailed
@@ -170,14 +169,6 @@ def test_impossible_or_conflicting_replication_factor_change_is_rejected(cluster
     cluster.until(lambda: cluster.image(cluster.leader()).nodes[down].fenced)
     with pytest.raises(PreconditionFailed):
         ask(cluster, "change_replication_factor", "other", 5)
-
-
-def test_replication_factor_change_is_gated_by_the_cluster_version(cluster: Nodes) -> None:
-    cluster.create_topic("orders", replicas=1)
-    operation = ask(cluster, "change_replication_factor", "orders", 3)
-    cluster.until(lambda: topic_of(cluster).partitions[0].move is not None)
-    events = (operation, topic_of(cluster).partitions[0].move)
-    assert set(map(feature_gates.required_version, events)) == {REPLICATION_FACTORS}
 
 
 def test_deleting_a_topic_cancels_its_replication_factor_change(cluster: Nodes) -> None:

@@ -323,14 +323,10 @@ async def test_empty_group_expires_after_the_offsets_retention(setting: Setting)
     assert again.groups == {}
 
 
-async def test_groups_do_not_expire_on_an_old_cluster_version_or_without_retention(setting: Setting) -> None:
+async def test_groups_do_not_expire_without_retention(setting: Setting) -> None:
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.coordinator.change(AT, "g", Commit("", 0, ((key, Position(6)),)), 5_000)
     entries = setting.host.entries
-    for _ in range(3):
-        await setting.pass_time(2 * RETENTION_MS)
-    assert setting.host.entries == entries
-    setting.image = setting.image.replay(ClusterVersionRaised(2))
     setting.coordinator._offsets_retention_ms = 0
     for _ in range(3):
         await setting.pass_time(2 * RETENTION_MS)

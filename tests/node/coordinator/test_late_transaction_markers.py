@@ -13,7 +13,6 @@ import pytest
 
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.common.ids import GroupId
-from raftmq.core.metadata import feature_gates
 from raftmq.errors import NotReady
 from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, TransactionEnd
 from raftmq.node.broker.transactions import TransactionClient
@@ -138,21 +137,3 @@ def test_batch_overtaken_by_its_transactions_end_marker_is_rejected(
         cluster.produce("late", enlisted)
     cluster.produce("behind")
     assert cluster.read() == ["behind"]
-
-
-def test_transaction_end_markers_get_sequence_numbers_only_after_the_cluster_upgrade(
-    cluster: MarkerRecordingCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A transaction that is open when the cluster version rises is the first to get a number."""
-    cluster.commit(1)
-    transaction = cluster.take_over()
-    with monkeypatch.context() as before:
-        before.setattr(feature_gates, "NUMBERED_ENDS", feature_gates.CLUSTER_VERSION + 1)
-        cluster.produce("one", cluster.enlist(transaction), partition=1)
-        cluster.conclude(transaction, commit=True)
-        cluster.produce("two", cluster.enlist(transaction), partition=1)
-    assert {end.number for end in cluster.told} == {0}
-    cluster.told.clear()
-    cluster.conclude(transaction, commit=True)
-    assert {end.number for end in cluster.told} == {1}
-    assert cluster.read(1) == ["one", "two"]

@@ -34,7 +34,7 @@ def plan(found: Extents, wanted: CompactionSettings = EAGER, **changes: int) -> 
 
 def test_newest_batch_is_compacted_once_the_partition_is_idle() -> None:
     found = extents(*[10] * 5)
-    wanted = CompactionSettings(max_lag_ms=1, includes_newest=True)
+    wanted = CompactionSettings(max_lag_ms=1)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS - 1) == (4, 5)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS) == (5, 6)
     assert plan(found, wanted, most=4) == (4, 5)
@@ -42,24 +42,16 @@ def test_newest_batch_is_compacted_once_the_partition_is_idle() -> None:
     assert plan(Extents(), wanted) is None
 
 
-def test_newest_batch_is_not_compacted_at_an_older_cluster_version() -> None:
-    found = extents(*[10] * 5)
-    assert plan(found) == (4, 5)
-    assert plan(found, folded=3) == (4, 5)
-    assert plan(found, folded=4) is None
-    assert plan(extents(10)) is None
-    assert plan(Extents()) is None
-
-
 def test_compaction_spares_the_newest_data_batch_even_if_raft_noop_entries_follow_it() -> None:
     log = LogBuilder()
     found = Extents()
     for entry in (log.data(1), log.data(1), log.noop(), log.noop()):
         found.add(entry)
-    assert plan(found) == (1, 2)
+    busy = {"wanted": CompactionSettings(max_lag_ms=1), "little_ms": 1 << 50, "wall_ms": 1 << 45}
+    assert plan(found, **busy) == (1, 2)
     for entry in (log.data(1), log.noop()):
         found.add(entry)
-    assert plan(found) == (2, 5)
+    assert plan(found, **busy) == (2, 5)
 
 
 def test_compaction_skips_records_not_yet_consumed_or_younger_than_the_minimum_lag() -> None:
@@ -73,12 +65,12 @@ def test_compaction_keeps_entries_for_a_lagging_replica_up_to_a_byte_limit() -> 
     found = extents(*[1_000] * 5)
     assert plan(found, needed_from=3) == (2, 3)
     assert plan(found, needed_from=1) is None
-    assert plan(found, needed_from=1, held_bytes_max=2_500) == (2, 3)
-    assert plan(found, needed_from=1, held_bytes_max=0) == (4, 5)
+    assert plan(found, needed_from=1, held_bytes_max=2_500) == (3, 4)
+    assert plan(found, needed_from=1, held_bytes_max=0) == (5, 6)
 
 
 @pytest.mark.parametrize(
-    ("base_bytes", "percent", "is_worth_it"), [(0, 100, True), (4_200, 50, True), (5_000, 50, False)]
+    ("base_bytes", "percent", "is_worth_it"), [(0, 100, True), (5_200, 50, True), (6_000, 50, False)]
 )
 def test_compaction_waits_for_the_min_dirty_percent_or_the_maximum_lag(
     base_bytes: int, percent: int, is_worth_it: bool
@@ -86,7 +78,7 @@ def test_compaction_waits_for_the_min_dirty_percent_or_the_maximum_lag(
     found = extents(*[1_000] * 5)
     wanted = replace(EAGER, min_dirty_percent=percent)
     assert (plan(found, wanted, base_bytes=base_bytes) is not None) is is_worth_it
-    assert plan(found, replace(wanted, max_lag_ms=99_000), base_bytes=base_bytes) == (4, 5)
+    assert plan(found, replace(wanted, max_lag_ms=99_000), base_bytes=base_bytes) == (5, 6)
 
 
 def test_compaction_of_less_than_1_mib_of_new_records_waits_until_they_are_15_seconds_old() -> None:
@@ -100,4 +92,4 @@ def test_compaction_lag_of_restored_records_counts_from_the_restore() -> None:
     found = extents(*[10] * 5)
     found.restored_ms = 90_000
     assert plan(found, CompactionSettings(min_lag_ms=20_000, min_dirty_percent=0)) is None
-    assert plan(found, replace(EAGER, min_lag_ms=10_000)) == (Offset(4), LogIndex(5))
+    assert plan(found, replace(EAGER, min_lag_ms=10_000)) == (Offset(5), LogIndex(6))

@@ -1,4 +1,4 @@
-"""Whole nodes with paged state: the version gate, held records on disk, snapshots and the memory limit."""
+"""Whole nodes with paged state: held records on disk, snapshots and the memory limit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.common.ids import Generation, NodeId, Offset, StoreId
-from raftmq.core.metadata.feature_gates import PAGED_STATE
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.held_records import held_key
@@ -48,18 +47,6 @@ def redriven_values(cluster: LargeState) -> list[bytes]:
     received = cluster.do(lead, receive(queues, cluster.known, COUNT))
     cluster.do(lead, settle(queues, cluster.known, tokens_of(received), SettleKind.ACK))
     return [message.record.value for message in received.deliveries]
-
-
-@pytest.mark.quick
-def test_replica_pages_its_state_to_disk_only_after_the_cluster_version_is_raised(cluster: LargeState) -> None:
-    version = PAGED_STATE - 1
-    for number in cluster.up():
-        cluster.node_core(number).state_upkeep._cluster_version = lambda: version
-    cluster.park_ids(COUNT)
-    cluster.pass_time(3)
-    assert not cluster.machine.is_paged
-    version = PAGED_STATE
-    cluster.until(lambda: all(cluster.machine_on(number).is_paged for number in cluster.up()), 3)
 
 
 def test_replica_rebuilt_from_a_snapshot_delivers_dead_letters_kept_past_log_retention(cluster: LargeState) -> None:

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.node.io_interfaces import LedGroupList, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.io_interfaces import LedGroupList, NodeHeartbeat, PeerInfo
 from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats, SenderStatus
 
 G = GroupId(7)
@@ -56,15 +56,6 @@ def test_first_node_heartbeat_lists_all_raft_groups_that_the_node_leads_and_late
     assert third.led is not None
     assert (third.led.terms, third.led.since) == ({H: 2}, first.led_version), "and then only what has changed"
     assert follower.beats.peer(leader.info.node).held == {G: 4, H: 2}
-
-
-def test_node_heartbeat_to_an_older_release_lists_all_raft_groups_it_leads_instead_of_a_delta() -> None:
-    leader, follower = pair()
-    first = leader.beats.build_heartbeat(follower.info.node)
-    leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
-    leader.beats.note_leading(H, Term(2), {NodeId(2)})
-    second = leader.beats.build_heartbeat(follower.info.node)
-    assert second.led == LedGroupList(second.led_version, {G: Term(4), H: Term(2)})
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -8,8 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftmq.errors import ClusterTooOld, DataLoss, DeadlineExceeded, NotReady, Outcome, PreconditionFailed
-from raftmq.node.broker import cluster_operations
+from raftmq.errors import DataLoss, DeadlineExceeded, NotReady, Outcome, PreconditionFailed
 from raftmq.node.io_interfaces import PutReplica, StorageError, StorageExhausted
 from raftmq.node.replica.repair import file_repair
 from raftmq.node.replica.repair.copies import FETCH_COPIES
@@ -145,7 +144,7 @@ def test_lost_metadata_segment_is_repaired_without_a_rebuild(cluster):
     assert cluster.rebuilds() == 0
 
 
-def test_damaged_replica_keeps_its_data_while_peers_run_an_older_release(cluster):
+def test_damaged_replica_keeps_its_data_while_its_peers_fail_the_requests_for_copies(cluster):
     lead = cluster.lead
     for number in cluster.others(lead):
         for method in (FETCH_COPIES, ASK_TO_REBUILD):
@@ -336,12 +335,6 @@ def test_accepting_the_loss_of_two_ranges_returns_a_partial_count_if_the_second_
     monkeypatch.setattr(FileRepair, "_replace", failing)
     assert alone.give_up(5, 8) == 1
     assert alone.read(5) is None
-
-
-def test_accepting_data_loss_raises_cluster_too_old_at_an_older_cluster_version(alone, monkeypatch):
-    monkeypatch.setattr(cluster_operations, "PLACEHOLDERS", 1_000)
-    with pytest.raises(ClusterTooOld):
-        alone.give_up(5, 5)
 
 
 def test_partition_accepts_writes_when_its_last_record_is_lost_on_all_replicas(cluster):

@@ -185,9 +185,10 @@ def test_fetch_from_a_damaged_leader_fails_retriably_and_a_new_leader_serves_it(
         partition.produce(lead, b"%d" % number)
     partition.pass_time(1)
     group = partition.group(lead, GROUP)
+    second = next(entry.index for entry in map(group.entry, range(1, 6)) if entry.next_offset == 2)
     group.trim_tail(0)
-    assert group.tail.first_index > 3
-    partition.nodes[lead].store.damage(group.generation, LogIndex(3))
+    assert group.tail.first_index > second
+    partition.nodes[lead].store.damage(group.generation, second)
     with pytest.raises(RaftmqError, check=lambda error: error.retriable):
         partition.fetch(lead, 1)
     partition.until(lambda: partition.group(lead, GROUP).generation != group.generation)

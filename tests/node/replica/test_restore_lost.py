@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import SEGMENT_FILES
 from raftmq.core.records.log_entry import build_entry
 from raftmq.node.backup import entry_copies
 from raftmq.v1 import cluster_pb2
@@ -105,7 +104,7 @@ def test_placeholder_entries_for_a_lost_segment_keep_the_original_raft_terms():
 
 @pytest.mark.quick
 def test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_peer():
-    with with_files(format_version=SEGMENT_FILES, summary_every=1_000) as cluster:
+    with with_files(catalogs_terms=False, summary_every=1_000) as cluster:
         cluster.fill(1)
         cluster.restart(cluster.lead)
         cluster.settle()

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, MIN_VERSION
 from raftmq.node.io_interfaces import PutReplica, PutState, StateKind, StorageError
 from raftmq.node.storage import checkpointer as module
 from raftmq.node.storage.checkpointer import Checkpointer
@@ -47,7 +47,7 @@ class Node:
         self.checkpointer = Checkpointer(
             self.store,
             48 * MB,
-            cluster_version=lambda: CLUSTER_VERSION if self.is_upgraded else SEGMENT_FILES - 1,
+            cluster_version=lambda: CLUSTER_VERSION if self.is_upgraded else MIN_VERSION - 1,
             spare_bytes=lambda: self.spare,
             failed=pytest.fail,
         )

@@ -1,4 +1,4 @@
-"""A peer that uses the grpcio library, as nodes of earlier releases do."""
+"""A peer that uses the grpcio library."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftmq.common import grpc_status
 from raftmq.errors import OffsetOutOfRange, Outcome
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.transport.codec import decode_frame, parse_frame
-from raftmq.node.transport.peer_stream import BOOT_METADATA
+from raftmq.node.transport.peer_stream import BOOT_METADATA, SOURCE_PORT_METADATA
 from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 
 from .nodes import Recorder, info, replica
@@ -43,7 +43,7 @@ class GrpcioServer:
         self.parts: list[peer_pb2.SnapshotPart] = []
         self.server = aio.server(options=OPTIONS)
         handlers = {
-            "Send": grpc.stream_unary_rpc_method_handler(self._send),
+            "Send": grpc.stream_stream_rpc_method_handler(self._send),
             "Forward": grpc.unary_unary_rpc_method_handler(self._forward),
             "FetchSnapshot": grpc.unary_stream_rpc_method_handler(self._fetch),
         }
@@ -56,13 +56,17 @@ class GrpcioServer:
     async def _send(self, messages, context):
         if parse_frame(await anext(messages)).hello.to_node != 2:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this is node 2")
-        await context.send_initial_metadata(((BOOT_METADATA, "7"),))
+        await context.send_initial_metadata(
+            ((BOOT_METADATA, "7"), (SOURCE_PORT_METADATA, context.peer().rpartition(":")[2]))
+        )
         async for message in messages:
+            if not message:
+                yield b""  # the acknowledgement of a keepalive
+                continue
             decoded = decode_frame(parse_frame(message), replica(1), replica(2))
             assert not decoded.faults
             self.recorder.on_frame(info(1), decoded.frame)
             await self.reads.wait()
-        return b""
 
     async def _forward(self, message, context):
         asked = peer_pb2.ForwardRequest.FromString(message).request

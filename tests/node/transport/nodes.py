@@ -17,6 +17,7 @@ from raftmq.core.raft.types import Entry
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, NodeHeartbeat, PeerInfo, SnapshotPart
 from raftmq.node.transport.path_dialer import PathDialer
+from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA, OFFERS_METADATA
 from raftmq.node.transport.send_queue import SendQueueLimits
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
@@ -203,7 +204,9 @@ def hello(
 RawCall = aio.StreamUnaryCall[bytes, bytes]
 
 
-def open_stream(channel: aio.Channel) -> RawCall:
+def open_stream(channel: aio.Channel, metadata: tuple[str, ...] = (KEEPALIVE_METADATA, OFFERS_METADATA)) -> RawCall:
     """Open a stream of raw bytes, to act as a misbehaving peer."""
-    call: RawCall = channel.stream_unary("/raftmq.internal.v1.Peer/Send", None, None)(None)
+    call: RawCall = channel.stream_unary("/raftmq.internal.v1.Peer/Send", None, None)(
+        None, metadata=[(name, "1") for name in metadata]
+    )
     return call

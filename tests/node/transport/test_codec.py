@@ -102,7 +102,7 @@ def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
 frames = st.builds(
     Frame,
     st.none() | heartbeats(),
-    st.none() | st.builds(NodeHeartbeatAck, counters, counters, term_maps, st.booleans()),
+    st.none() | st.builds(NodeHeartbeatAck, counters, counters, term_maps),
     st.lists(st.builds(GroupMessage, groups, messages), max_size=6).map(tuple),
     st.lists(st.builds(LeaderNotice, groups, terms, nodes, st.lists(nodes, max_size=5).map(tuple)), max_size=3).map(
         tuple

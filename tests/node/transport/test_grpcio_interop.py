@@ -16,12 +16,14 @@ from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
 from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_rpc_client, peer_stream
 from raftmq.node.transport.codec import encode_frame
+from raftmq.node.transport.peer_rpc_client import SEND
+from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA, OFFERS_METADATA
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, KeepaliveSettings
 from tests.support.transport.tls import secured
 
 from .library import OPTIONS, REJECTION, GrpcioServer
-from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, hello, info, open_stream
+from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, hello, info
 
 pytestmark = pytest.mark.extended
 
@@ -124,13 +126,13 @@ async def served(securities):
 
 async def test_frames_of_any_size_from_a_grpcio_client_arrive(served):
     channel, two = served
-    call = open_stream(channel)
+    call = channel.stream_stream(SEND)(metadata=[(KEEPALIVE_METADATA, "1"), (OFFERS_METADATA, "1")])
     await call.write(hello())
     payloads = [random.Random(size).randbytes(size) for size in SIZES * 2]
     for index, payload in enumerate(payloads, 1):
         await call.write(b"".join(piece.data for piece in encode_frame(append(index, payload))))
     await call.done_writing()
-    assert await call == b""
+    assert {response async for response in call} == {b""}
     assert [frame for _, frame in two.recorder.frames] == [append(*each) for each in enumerate(payloads, 1)]
 
 

@@ -15,7 +15,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Frame
 from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
-from raftmq.node.transport.peer_stream import BOOT_METADATA
+from raftmq.node.transport.peer_stream import BOOT_METADATA, KEEPALIVE_METADATA
 from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 
@@ -112,6 +112,16 @@ async def test_peer_streams_are_rejected_before_the_cluster_is_formed(node: Node
     assert "is not in a cluster yet" in str(await call.details())
     node.server.cluster_id = CLUSTER
     await accepted(channel, hello())
+
+
+async def test_stream_of_a_release_before_0_8_0_is_refused(node: Node, channel: aio.Channel) -> None:
+    call = open_stream(channel, (KEEPALIVE_METADATA,))
+    await call.write(hello())
+    assert await code(call) is REFUSED
+    assert "node 1 runs a release before 0.8.0" in str(await call.details())
+    assert node.server.outdated_nodes == {1}
+    await accepted(channel, hello(boot=2))
+    assert not node.server.outdated_nodes
 
 
 async def test_accepted_peer_stream_delivers_frames_and_ends_cleanly(node: Node, channel: aio.Channel) -> None:

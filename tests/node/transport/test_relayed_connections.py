@@ -17,7 +17,6 @@ from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel, SnapshotEnd
 from raftmq.node.transport import path_finder, peer_rpc_client, peer_stream, tunnel
-from raftmq.node.transport.path_dialer import CHECK_PATH
 from raftmq.node.transport.peer_rpc_client import BULK_PINGS
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, KeepaliveSettings
 from raftmq.node.transport.wire.outbound import OutboundCall, open_connection
@@ -205,16 +204,6 @@ async def test_connections_are_relayed_during_a_migration_to_tls(mesh, tmp_path,
     await mesh.start(one, *others, cut=[(1, 2)])
     await mesh.wait_for_path(2, (3,))
     assert await mesh.forward(2, b"x") == b"x"
-
-
-async def test_node_of_an_older_release_is_reached_through_a_relay(mesh):
-    older = Node(2)
-    older.tunnels_max = 0
-    await mesh.start(Node(1), older, Node(3), cut=[(1, 2)])
-    del older.server._methods[CHECK_PATH]
-    await mesh.wait_for_path(2, (3,))
-    assert await mesh.forward(2, b"x") == b"x"
-    assert not await mesh.nodes[3].transport.check_path(1, (2,))
 
 
 async def test_relay_connects_only_to_its_own_peers(mesh):

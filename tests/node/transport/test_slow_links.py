@@ -8,7 +8,7 @@ import pytest
 from hyperframe import frame as frames
 
 from raftmq.node.transport import peer_rpc_client, server
-from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA
+from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA, OFFERS_METADATA
 from raftmq.node.transport.wire import headers, inbound
 from raftmq.node.transport.wire.grpc_call import CREDIT_BYTES
 from raftmq.node.transport.wire.inbound import InboundConnection
@@ -33,7 +33,7 @@ def accepted_stream(node: Node, *metadata: str) -> Wire:
 async def test_peer_server_acks_keepalives_and_periodically_acks_a_partly_received_message(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wire = accepted_stream(pair[1], KEEPALIVE_METADATA)
+    wire = accepted_stream(pair[1], KEEPALIVE_METADATA, OFFERS_METADATA)
     wire.connection.data_received(ACK)
     assert wire.take() == ACK
     monkeypatch.setattr(server, "PROGRESS_ACK_S", 0)
@@ -43,13 +43,6 @@ async def test_peer_server_acks_keepalives_and_periodically_acks_a_partly_receiv
     monkeypatch.setattr(server, "PROGRESS_ACK_S", 1_000)
     wire.connection.data_received(LARGE_FRAME[15_000:20_000])
     assert wire.take() == b"", "a fast link must not pay for an acknowledgement per read"
-
-
-async def test_older_peer_gets_no_keepalive_acks(pair: tuple[Node, Node]) -> None:
-    """It expects one response, at the end of the stream."""
-    wire = accepted_stream(pair[1])
-    wire.connection.data_received(ACK + LARGE_FRAME[:10_000])
-    assert wire.take() == b""
 
 
 async def next_pass_of_timers() -> None:

@@ -9,7 +9,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.core.metadata.exchanges import ExchangeKind
-from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.queue_groups import check_settings
 from raftmq.core.metadata.validation import check_name
 from raftmq.protocols.amqp import declarations
@@ -97,14 +96,6 @@ def test_queue_redeclaration_must_match_in_all_relevant_arguments() -> None:
 def test_amqp_priorities_are_capped_and_keep_their_order(most: int) -> None:
     declared = durable_declaration(x_max_priority=most)
     assert [declared.priority(asked) for asked in range(256)] == [min(asked, most) for asked in range(256)]
-    priorities = [declared.priority(asked, highest=9) for asked in range(256)]  # before cluster version 13
-    assert priorities == sorted(priorities)
-    assert (priorities[0], priorities[1], priorities[-1]) == (0, min(most, 1), min(most, 9))
-
-
-@pytest.mark.parametrize(("cluster_version", "mib"), [(1, 17), (12, 8), (13, 17)])
-def test_max_batch_size_of_a_new_amqp_queue_depends_on_the_cluster_version(cluster_version: int, mib: int) -> None:
-    assert batch_bytes_max(cluster_version) == mib * 2**20
 
 
 def test_unknown_amqp_arguments_are_ignored() -> None:

@@ -51,7 +51,11 @@ class Partition:
             case queue_pb2.AckRequest():
                 self.acked += request.tokens
             case queue_pb2.ReceiveRequest():
-                return await self._receive(request)
+                self.acked += request.acks
+                answer = await self._receive(request)
+                if request.acks:
+                    answer.acked.SetInParent()
+                return answer
         return queue_pb2.AckResponse()
 
     async def _receive(self, request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveResponse:

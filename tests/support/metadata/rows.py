@@ -23,11 +23,11 @@ from raftmq.core.metadata.exchanges import (
     ExchangeKind,
     ExchangeRelabelled,
 )
-from raftmq.core.metadata.feature_gates import METADATA_SNAPSHOTS
 from raftmq.core.metadata.policies import PolicyDeleted, PolicySet
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupOverridden, QueueGroupSet
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.core.metadata.share_groups import ShareGroupConfig, ShareGroupSet
+from raftmq.core.metadata.state_machine import METADATA_SNAPSHOTS
 from raftmq.core.metadata.users import (
     AccessKeyMade,
     AccessKeyWithdrawn,

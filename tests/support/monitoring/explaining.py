@@ -9,6 +9,7 @@ from raftmq.health.merge_reports import Survey
 from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
+    ClusterVersion,
     NodeDescription,
     NodeLink,
     NodeView,
@@ -32,7 +33,7 @@ def snapshot(
     **changes: object,
 ) -> ClusterSnapshot:  # fmt: skip
     """Return a snapshot of three nodes, in which those in `silent` do not respond and `changes` apply to node 2."""
-    cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,))
+    cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,), ClusterVersion(17, 17))
     up = [node for node in (1, 2, 3) if node not in silent]
     links = tuple(NodeLink(node, connected=heard or node in up, heard=heard or node in up) for node in (1, 2, 3))
     views = {

@@ -14,10 +14,10 @@ from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, clien
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.client.admin.cluster import Cluster, GroupRecovery, RecoveryPlan
-from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
+from raftmq.client.types import ClusterVersion, OperationDescription, VersionHold
 from raftmq.common.durations import format_duration
 from raftmq.config import Address
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented
+from raftmq.errors import DeadlineExceeded, InvalidArgument
 
 CANCEL_WAIT_MS = 15_000
 WAIT_MS = 24 * 3600 * 1000
@@ -174,11 +174,7 @@ async def balance(target: Target, mode: ExecutionOptions, as_json: JsonOption = 
     The planned moves are shown first. Run this to give a new or returning node its share.
     """
     async with target.client() as client:
-        try:
-            planned = await client.cluster.balance(validate_only=True)
-        except Unimplemented:
-            earlier = "a node runs an older release that does not support balancing: upgrade all nodes first"
-            raise CommandError(earlier, code=ExitCode.REFUSED) from None
+        planned = await client.cluster.balance(validate_only=True)
     if mode.check or planned.is_over:
         _show_operation(planned, as_json)
         return
@@ -322,7 +318,7 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
 
     async def look() -> None:
         async with target.lookup_client() as client:
-            seen.append(_require_version(await client.cluster.describe()))
+            seen.append((await client.cluster.describe()).version)
 
     async def finish(version: int) -> None:
         async with target.client() as client:
@@ -380,14 +376,6 @@ def _format_rough_duration(milliseconds: int) -> str:
     """Format a duration, rounded up to hours, minutes or seconds."""
     unit = next((unit for unit in (3_600_000, 60_000) if milliseconds > unit), 1_000)
     return format_duration(-(-milliseconds // unit) * unit)
-
-
-def _require_version(cluster: ClusterDescription) -> ClusterVersion:
-    if cluster.version is None:
-        raise CommandError(
-            "the responding node is too old to report the cluster version: upgrade it first", code=ExitCode.FAILED
-        )
-    return cluster.version
 
 
 def _version_status_message(standing: ClusterVersion) -> str:

@@ -10,7 +10,7 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import Target, client_command
 from raftmq.client import Client
 from raftmq.client.admin.plans import Plan
-from raftmq.errors import RaftmqError, Unimplemented
+from raftmq.errors import RaftmqError
 
 
 @client_command
@@ -27,8 +27,6 @@ async def save_plan(client: Client, **change: Any) -> None:
     """Save a change that was previewed with --dry-run as a plan, and print the command that applies it."""
     try:
         plan = await client.plans.make(**change)
-    except Unimplemented:
-        return  # the nodes run an earlier release
     except RaftmqError as error:
         output.print_notice(f"no plan was made: {error.message}")
         return

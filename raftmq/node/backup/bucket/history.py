@@ -24,7 +24,7 @@ async def continues_chain(source: BackupSource, chain: Chain) -> bool:
     """
     stored = {group: _last_index_and_chain_hash(group, frames) for group, frames in chain.states.items()}
     ends: dict[int, tuple[int, bytes]] = {CONTROLLER_GROUP: (await source.log_end(CONTROLLER_GROUP), b"")}
-    with suppress(RaftmqError):  # Older nodes lack the method.
+    with suppress(RaftmqError):  # A log that cannot be read proves nothing.
         ends |= await source.log_ends([group for group in stored if group != CONTROLLER_GROUP])
 
     async def has_entry(group: int) -> bool:

@@ -338,11 +338,6 @@ class CallDispatcher:
         """See ``Admission.set_locked``."""
         self._admission.set_locked(is_locked)
 
-    @property
-    def cluster_version(self) -> int:
-        """The cluster version in this node's metadata."""
-        return self._controller.image.cluster_version
-
     def topic_name(self, topic_id: int) -> str:
         """Return the name of a topic, or the empty string if this node knows none with this id."""
         return self._controller.image.topic_names.get(topic_id, "")

@@ -11,7 +11,6 @@ from typing import Any
 
 from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.core.metadata.feature_gates import FAILBACK
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.mirror_demotion import demote_topic
 from raftmq.core.partition.commands import DemoteCommand
@@ -52,7 +51,6 @@ class FailbackMethods:
 
     def _route_topic_request(self, request: Any) -> LeaderTarget:
         self._topic(request)
-        self._view.expect_cluster_version(FAILBACK)
         return LeaderTarget(CONTROLLER_GROUP, LIMIT_MS)
 
     def _route_to_partition(self, request: mirrors_pb2.DemotePartitionRequest) -> LeaderTarget:
@@ -112,7 +110,6 @@ class FailbackMethods:
         topic = self._topic(request)
         group = self._view.partition(topic, request.partition).group
         expect_mirror_epoch(topic, request.epoch)
-        self._view.expect_cluster_version(FAILBACK)
         await self._partitions.wait_until_serving(group, context)
         leader = self._partitions.leader(group)
         applied = self._partitions.propose(group, DemoteCommand(request.epoch))

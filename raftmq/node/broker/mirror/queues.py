@@ -11,7 +11,6 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId
 from raftmq.common.protobuf_conversion import from_message
-from raftmq.core.metadata.feature_gates import MIRRORED_QUEUES
 from raftmq.core.partition.queues.command_codec import check_dead_letters
 from raftmq.core.partition.queues.commands import CopiedDeadLetter
 from raftmq.core.partition.queues.delivery_state import QueueGroup
@@ -114,7 +113,6 @@ class MirroredQueueMethods:
     async def begin(
         self, request: mirrored_queues_pb2.BeginQueueCopyRequest, context: CallContext
     ) -> mirrored_queues_pb2.BeginQueueCopyResponse:
-        self._view.expect_cluster_version(MIRRORED_QUEUES)
         async with self._open_queue_group(request, context) as group:
             self._admit(group.driver.id)
             token = await state_import.begin(group)
@@ -128,7 +126,6 @@ class MirroredQueueMethods:
     async def write_range(
         self, request: mirrored_queues_pb2.WriteQueueRangeRequest, context: CallContext
     ) -> mirrored_queues_pb2.WriteQueueRangeResponse:
-        self._view.expect_cluster_version(MIRRORED_QUEUES)
         expect_at_most(OFFSET_MAX, request.restart_offset, "restart_offset")
         source = None if request.HasField("restart_offset") else _parse_source_range(request.range)
         async with self._open_queue_group(request, context) as group:

@@ -11,7 +11,6 @@ from typing import Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, Offset, QueueId
-from raftmq.core.metadata.feature_gates import FAILBACK
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.mirror_promotion import promote_topic
 from raftmq.core.partition import commands
@@ -149,7 +148,7 @@ class MirrorService:
         """Replicate a comparison that has changed, because nobody can repeat it once the source is lost."""
         leader = self._partitions.leader(group)
         encoded = comparison.SerializeToString(deterministic=True)
-        if encoded != leader.stored_comparison and self._view.image.cluster_version >= FAILBACK:
+        if encoded != leader.stored_comparison:
             leader.admit()
             await self._partitions.propose(group, commands.MirrorDivergenceCommand(encoded))
 
@@ -241,7 +240,6 @@ class MirrorService:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if topic.mirror_source:
             epoch = topic.mirror_epoch
-            records_lineage = self._view.image.cluster_version >= FAILBACK
             fences = [
                 SubRequest(
                     mirrors_pb2.FenceMirrorRequest(
@@ -261,8 +259,5 @@ class MirrorService:
                     f"another call has just promoted topic {topic.name} from a mirror to a writable topic: try again"
                 ) from None
             ends = [response.end_offset for response in fenced]
-            await self._view.decide(
-                lambda image: promote_topic(image, topic.topic_id, epoch, ends, records_lineage=records_lineage),
-                context,
-            )
+            await self._view.decide(lambda image: promote_topic(image, topic.topic_id, epoch, ends), context)
         return mirrors_pb2.PromoteTopicResponse(header=self._view.controller_header())

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import Offset, QueueId
-from raftmq.core.metadata.feature_gates import DUE_TIMES, PARKINGS_NAMED, WHOLE_LOGS
+from raftmq.core.metadata.feature_gates import WHOLE_LOGS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import (
@@ -247,7 +247,6 @@ class QueueAdminMethods:
             _parse_dead_letter_filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
             context.cap_to_remaining(REDRIVE_LIMIT_MS),
-            names_parkings=self._view.image.cluster_version >= PARKINGS_NAMED,
         )
         response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, matched=matched, dropped=dropped)
@@ -258,7 +257,6 @@ class QueueAdminMethods:
     def _route_purge(self, request: queue_pb2.PurgeRequest) -> Responders:
         wanted = self._view.partitions(self._topic(request), request.partitions)
         self._requested_queue_group(request)
-        self._groups.expect_purge_support()
         return _split_by_partition(request, wanted, REDRIVE_LIMIT_MS, self._merge_purge_responses)
 
     async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
@@ -298,8 +296,6 @@ class QueueAdminMethods:
 
     async def seek(self, request: queue_pb2.SeekGroupRequest, context: CallContext) -> queue_pb2.SeekGroupResponse:
         partition, record, group = await self._resolve_group_on_leader(request)
-        if request.forget_record_ids:
-            self._view.expect_cluster_version(DUE_TIMES)
         offset = await self._resolve_seek_offset(request, partition, context)
         if request.HasField("appended_at") and offset <= group.driver.machine.log_start_offset:
             offset = await group.driver.held.first_offset_since(0, offset, timestamp_ms(request, "appended_at") or 0)

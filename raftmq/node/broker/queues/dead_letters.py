@@ -25,7 +25,6 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.exchanges import Router
-from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import MarkDeadLettersRouted
@@ -175,8 +174,7 @@ class DeadLetterCopier:
             stuck.add(offset)
         if copied:
             # A message that was redriven and parked again meanwhile needs another copy. The ticks detect that.
-            has_ticks = self._view.image.cluster_version >= PARKINGS_NAMED
-            ticks = [letter.parked_tick for letter in copied] if has_ticks else []
+            ticks = [letter.parked_tick for letter in copied]
             await leader.execute(
                 MarkDeadLettersRouted(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms
             )
@@ -189,12 +187,7 @@ class DeadLetterCopier:
     async def _remove_copied(self, leader: GroupCalls) -> None:
         """Remove dead letters from their source queue that were copied to a dead-letter topic before the setting
         ``dead_letter_remove`` was enabled.
-
-        This is skipped at cluster versions whose nodes do not compare the time of parking, because a message that is
-        parked again at this moment would be removed without a copy.
         """
-        if self._view.image.cluster_version < PARKINGS_NAMED:
-            return
         while copied := routed_dead_letters(leader, REMOVE_STEP):
             offsets = [parked.offset for parked in copied]
             ticks = [parked.parked_tick for parked in copied]

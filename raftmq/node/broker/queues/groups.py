@@ -10,7 +10,6 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.core.metadata.feature_gates import SWEEPS
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
 from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -55,10 +54,6 @@ class QueueGroupMethods:
             raise NotReady("this node has not yet received the current queue groups from the controller")
         raise UnknownQueueGroup(f"topic {record.name} has no queue group {name[:NAME_SHOWN]!r}", field="group")
 
-    def expect_purge_support(self) -> None:
-        """Raise ClusterTooOld unless the cluster version supports purging queues and per-message lease deadlines."""
-        self._view.expect_cluster_version(SWEEPS)
-
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
         info = queue_pb2.QueueGroupInfo(
             topic=topic, group=group.name, settings=settings_to_proto(group.own_settings), version=group.version
@@ -83,9 +78,7 @@ class QueueGroupMethods:
         groups = self._view.controller.queue_groups
         settings = settings_from_proto(request.settings)
         if not request.settings.kind and (existing_group := groups.find_group(request.topic, request.group)):
-            settings = replace(
-                settings, kind=existing_group.settings.kind
-            )  # clients of earlier releases do not know of kinds
+            settings = replace(settings, kind=existing_group.settings.kind)
         change = SetQueueGroup(request.topic, request.group, settings, request.expected_version)
         group = await groups.set(
             change, context.cap_to_remaining(DECISION_LIMIT_MS), validate_only=request.validate_only

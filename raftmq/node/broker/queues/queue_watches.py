@@ -17,7 +17,7 @@ from raftmq.v1 import queue_pb2
 
 WATCH_QUEUE = PeerMethod("raftmq.queues/Watch", queue_pb2.ReceiveRequest, queue_pb2.ReceiveResponse)
 """The request names a partition and a group. The response's ``ready`` is 1 if a Receive may get messages, and 0 if the
-group stayed idle. A node of an earlier release fails the call, so its partitions are polled."""
+group stayed idle."""
 MARGIN_MS = 5_000
 
 

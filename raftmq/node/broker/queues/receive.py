@@ -28,8 +28,6 @@ from typing import Any
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import PartitionId
-from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.core.metadata.feature_gates import LEASE_GRACE_FLAG
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, check_group_name
 from raftmq.core.partition.queues.commands import SECRET_BYTES, SettleKind, Status
@@ -199,7 +197,7 @@ class ReceiveMethod:
             request.reuse_attempt_id,
             request.worker_weight or 1,
             request.worker_priority,
-            request.lease_grace or self._is_from_older_amqp_node(request, context),
+            request.lease_grace,
         )
         leader = await self._view.queues.group(partition.group, group)
         limit_ms = context.cap_to_remaining(LIMIT_MS)
@@ -219,15 +217,6 @@ class ReceiveMethod:
             response.acked.SetInParent()
             add_token_statuses(response.acked, received.acked)
         return response
-
-    def _is_from_older_amqp_node(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> bool:
-        """Return whether a node of a release without ``lease_grace`` may have sent this for its AMQP consumers."""
-        return (
-            context.forwarded
-            and request.group == AMQP
-            and self._dispatcher.cluster_version < LEASE_GRACE_FLAG
-            and node_of_amqp_worker(request.worker) is not None
-        )
 
     async def _wait_for_promotion(
         self, request: queue_pb2.ReceiveRequest, context: CallContext

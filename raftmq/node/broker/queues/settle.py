@@ -115,8 +115,6 @@ class SettleMethods:
                     "the delivery token belongs to no partition of this topic", field=f"tokens[{positions[0]}]"
                 )
         self._groups.group(request.topic, request.group)
-        if isinstance(request, queue_pb2.ExtendRequest) and request.alone:
-            self._groups.expect_purge_support()
         if len(positions_of) == 1:
             return LeaderTarget(topic.partitions[next(iter(positions_of))].group, LIMIT_MS)
         parts = [

@@ -57,8 +57,6 @@ class CompactionSettings:
     """Whether partitions were added to the topic, so that a key may have records in several of them. Readers then take
     the record with the latest append time. A tombstone is never removed, because the value that it hides may be in
     another partition, where nothing replaces it."""
-    includes_newest: bool = False
-    """Whether the cluster version allows the newest batch of a partition to be compacted."""
 
 
 def plan_compaction(
@@ -103,7 +101,7 @@ def _count_compactable_extents(
     older than the topic's minimum compaction lag.
     """
     end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
-    if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
+    if extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
         end += 1
     for at in range(end):
         extent = extents[at]

@@ -65,7 +65,6 @@ class PeerState:
     """Sequence of a heartbeat whose acknowledgement goes out with this node's next heartbeat, or 0."""
     # State as the sender of heartbeats to the peer.
     led: LedGroups = field(default_factory=LedGroups)
-    takes_changes: bool = False
     acked_version: int = 0
     acked: Tick = NEVER
     disputes: dict[GroupId, Term] = field(default_factory=dict)
@@ -201,7 +200,7 @@ class NodeHeartbeats:
         peer = self._peers[node]
         peer.sequence += 1
         is_acknowledged = peer.acked_version == peer.led.version
-        led = None if is_acknowledged else peer.led.changes_since(peer.acked_version if peer.takes_changes else 0)
+        led = None if is_acknowledged else peer.led.changes_since(peer.acked_version)
         return NodeHeartbeat(
             peer.sequence,
             peer.led.version,
@@ -263,7 +262,6 @@ class NodeHeartbeats:
         peer.acked = now
         peer.acked_version = ack.led_version
         peer.disputes = disputes
-        peer.takes_changes = ack.takes_changes
         peer.led.note_acknowledged(ack.led_version)
         return [(group, term) for group, term in sorted(peer.disputes.items()) if term > peer.led.terms[group]]
 

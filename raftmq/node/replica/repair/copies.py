@@ -101,7 +101,7 @@ class EntryCopyExchange:
             if not salvaged.missing_runs():
                 return search
             if self._replicas.silence_ms(node) < SILENT_MS:
-                with suppress(RaftmqError, CorruptEntry):  # An earlier release responds with Unimplemented.
+                with suppress(RaftmqError, CorruptEntry):
                     if await self._fetch_from_node(node, replica, salvaged, search, set_aside=False):
                         await self._fetch_from_node(node, replica, salvaged, search, set_aside=True)
                     search.asked.add(node)

@@ -18,8 +18,6 @@ from functools import partial
 
 import structlog
 
-from raftmq.core.metadata.feature_gates import PLACEHOLDERS
-from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.lost_entries import MissingRun, RecoveryProspect, recovery_prospect, replacement_reason
@@ -59,19 +57,13 @@ class FileRepair:
     """Makes attempts to repair files, one at a time, because each is held in memory."""
 
     def __init__(
-        self,
-        replicas: ReplicaManager,
-        store: SegmentedStore,
-        reader: LogReader,
-        copies: EntryCopyExchange,
-        cluster_version: Callable[[], int],
+        self, replicas: ReplicaManager, store: SegmentedStore, reader: LogReader, copies: EntryCopyExchange
     ) -> None:
         self._replicas = replicas
         self._damage = replicas.damage
         self._reader = reader
         self._copy_exchange = copies
         self._rewriter = Rewriter(store)
-        self._cluster_version = cluster_version
         self._attempt_lock = asyncio.Lock()
         self.repaired_files = self.fetched_bytes = 0
 
@@ -140,13 +132,11 @@ class FileRepair:
         assert not salvaged.entries
         run = _missing_run(salvaged, machine, search)
         held = salvaged.offsets(run.indexes)
-        version = machine.image.cluster_version if isinstance(machine, MetadataMachine) else self._cluster_version()
-        has_placeholders = version >= PLACEHOLDERS
         applied = LogAnchor(offset=machine.next_offset, log_tick=machine.log_tick, wall_ms=machine.wall_ms)
         term_at = partial(placeholder_term, replica, search, run.indexes)
         placeholders = partial(salvaged.placeholders, run.indexes, applied, term_at)
         is_next = salvaged.before is not None  # Otherwise the file before it goes first.
-        if replacement_reason(run, give_up) and has_placeholders and is_next:
+        if replacement_reason(run, give_up) and is_next:
             await self._persist_replica_state(replica)
             salvaged.entries.update((entry.index, entry) for entry in placeholders())
             assert not salvaged.missing_runs()
@@ -155,7 +145,7 @@ class FileRepair:
         if not run.is_applied and not replica.status.is_halted and self._damage.holder(file) is replica:
             # It could neither apply the entries nor, as a leader, commit them. Another replica may do without them.
             replica.halt(file.reason, is_damaged=True)
-        if file.is_lost and has_placeholders and replica.status is ReplicaStatus.DAMAGED and len(held) <= GAP_MAX:
+        if file.is_lost and replica.status is ReplicaStatus.DAMAGED and len(held) <= GAP_MAX:
             assert run.is_applied, "no placeholder is ever applied"
             file.stand_ins = _merge_placeholder_offsets(placeholders(), held)
         cannot_open = replica.status is ReplicaStatus.DAMAGED and not file.stand_ins

@@ -60,7 +60,6 @@ class Repairer:
         clock: Clock,
         *,
         remote_log: Callable[[], RemoteLog],
-        cluster_version: Callable[[], int],
         spare_bytes: Callable[[], int],
     ) -> None:
         self._replicas = replicas
@@ -69,7 +68,7 @@ class Repairer:
         self._clock = clock
         self._spare_bytes = spare_bytes
         copies = EntryCopyExchange(replicas, store, reader, forward, remote_log)
-        self.files = FileRepair(replicas, store, reader, copies, cluster_version)
+        self.files = FileRepair(replicas, store, reader, copies)
         self._damage_event = asyncio.Event()
         self._damage.on_found = self._damage_event.set
         self._next_rebuild_at = 0.0

@@ -94,7 +94,7 @@ class Appender:
             if is_shortage(error) and not is_syncing:
                 raise storage_error(what, error) from error
             raise store.database.fail(what, error) from error
-        if before.terms or (extended is None and store.catalogs_terms):
+        if before.terms or extended is None:
             before = before.with_terms_and_chain(entries)
         return before._replace(
             next_index=last.index + 1,

@@ -93,7 +93,7 @@ class DirectWriter:
         store = self._store
         if self._is_stalled:  # Each retry would write the files again.
             return {}
-        if not (store.catalogs_terms and store.database.has_segments):  # No mover runs yet, or the cluster is older.
+        if not store.writes_segments:
             return {}
         appends: dict[Generation, list[LogEntry]] = {}
         for op in ops:

@@ -29,7 +29,6 @@ import heapq
 from collections.abc import Generator, Sequence
 
 from raftmq.common.ids import Generation, LogIndex, Offset
-from raftmq.core.metadata.feature_gates import CATALOG_TERMS, CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
 from raftmq.node.storage.resource_exhaustion import storage_error
@@ -58,13 +57,13 @@ class TailMover:
         self.moved_bytes = 0
         """The size of all entries that this process has moved."""
 
-    def enable(self, cluster_version: int = CLUSTER_VERSION) -> None:
-        """Use the formats that `cluster_version` allows. Once this disk may have segment files, that is for good."""
-        self._store.catalogs_terms = cluster_version >= CATALOG_TERMS
-        if cluster_version >= SEGMENT_FILES and not self._database.has_segments:
+    def enable(self) -> None:
+        """Begin to write segment files. Once this disk may have some, that is for good."""
+        if not self._database.has_segments:
             with self._store.write_lock:
                 self._database.allow_segments()
             self.examine_all()
+        self._store.writes_segments = True
 
     def examine_all(self) -> None:
         """Make the next `move_tails` look at every log, including those that this process has not written to.
@@ -80,7 +79,7 @@ class TailMover:
         The log with the oldest entries goes first. Earlier releases mixed the records of all logs in files by their
         time of arrival, and in this order those files empty one after another.
         """
-        if not self._database.has_segments:
+        if not self._store.writes_segments:
             return
         with self._store.write_lock:
             due = [log for log, size in self._tail_bytes.items() if size >= self._sizes.move_bytes_min]

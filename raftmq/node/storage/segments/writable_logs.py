@@ -86,8 +86,8 @@ class WritableLogs(SegmentedLogs):
         self.database = database
         self.files = files
         self.pending = PendingMoves()
-        self.catalogs_terms = False
-        """Whether new rows of the catalog have terms, which releases before cluster version 16 cannot read."""
+        self.writes_segments = False
+        """Whether a mover has been enabled."""
         self.file_numbers = count(database.identity.boot_count << 32)
         self.write_lock = threading.Lock()
         """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""

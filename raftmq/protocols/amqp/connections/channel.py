@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.protocols.amqp import declarations, permissions
@@ -277,19 +276,9 @@ class Channel(BaseChannel):
             name = self._resolve_queue_name(request.name)
             queue = await self._topology.queue(self._session, name, permissions.to_describe(vhost.broker_name(name)))
         else:
-            if self.connection.context.cluster.image.cluster_version < feature_gates.CONSUMER_TIMEOUTS:
-                request.arguments.pop(declarations.CONSUMER_TIMEOUT, None)
             wanted = declarations.parse_queue_declaration(
                 name, request.durable, request.exclusive, request.auto_delete, request.arguments, vhost
             )
-            if wanted.dead_letters_overflow:
-                self.connection.node.require_cluster_version(
-                    "reject-publish-dlx", feature_gates.REJECT_PUBLISH_DLX, Code.PRECONDITION_FAILED
-                )
-            if wanted.is_stream:
-                self.connection.node.require_cluster_version(
-                    "a stream", feature_gates.STREAMS, Code.PRECONDITION_FAILED
-                )
             queue = await self._topology.declare_queue(self._session, wanted)
             if isinstance(queue, MemoryQueue) and queue.owner is self._session:
                 self.connection.add_exclusive_queue(queue)

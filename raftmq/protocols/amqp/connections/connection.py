@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, cast
 import structlog
 
 from raftmq.common.auth.audit import client_address
-from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import WorkClass, collect_wait_s, is_budget_exhausted
@@ -343,7 +342,6 @@ class AmqpConnection(BaseConnection):
         if self.session.has_stale_credentials:  # ``reauthorize`` passes over connections that are not open yet
             raise AmqpError(Code.CONNECTION_FORCED, _USER_CHANGED)
         self.activity.vhost = self.session.vhost.name
-        self.node.require_cluster_version("AMQP", feature_gates.AMQP, Code.NOT_ALLOWED)
         if self.ending is None:
             self._is_open = True
             self.on_flow_changed()

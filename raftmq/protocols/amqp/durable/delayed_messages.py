@@ -25,7 +25,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
-from raftmq.core.metadata.feature_gates import LATE_ROUTING, NESTED_DELAYS
+from raftmq.core.metadata.feature_gates import NESTED_DELAYS
 from raftmq.core.records.headers import DEATH_VALID_IN
 from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
 from raftmq.protocols import privileged_calls
@@ -91,8 +91,7 @@ class DelayedMessages:
 
     def can_hold(self, route: Route) -> bool:
         """Return whether all nodes could continue this route. Until then, a message waits in its queues instead."""
-        needed = NESTED_DELAYS if route.nested_delayed_exchanges else LATE_ROUTING
-        return self._context.cluster.image.cluster_version >= needed
+        return not route.nested_delayed_exchanges or self._context.cluster.image.cluster_version >= NESTED_DELAYS
 
     def store_until_due(
         self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt
@@ -129,7 +128,7 @@ class DelayedMessages:
     async def _create_holding_queue(self, key: str) -> Topic:
         cluster = self._context.cluster
         broker = self._context.with_node_permissions(privileged_calls.AMQP_HOLDING_QUEUE)
-        request = create_topic_request(key, HOLDING_QUEUE, cluster.image.cluster_version)
+        request = create_topic_request(key, HOLDING_QUEUE)
         try:
             with suppress(AlreadyExists):
                 await broker.call(rpc_methods.CREATE_TOPIC, request, retry=True)

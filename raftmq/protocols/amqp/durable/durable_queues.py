@@ -17,11 +17,9 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId
 from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import local_name
-from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import (
-    BASIC_PRIORITY_MAX,
     HEADER_BYTES_MAX,
     PRIORITY_MAX,
     partition_for_key,
@@ -128,10 +126,7 @@ class Topic(Outbox[Item]):
             self._pacer.publishers.add(self._context.flow())
         priority = deliver_at_ms = expires_at_ms = 0
         if requested := envelope.priority:
-            highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
-            priority = (
-                min(requested, highest) if self._is_non_amqp_topic else self.declared.priority(requested, highest)
-            )
+            priority = min(requested, PRIORITY_MAX) if self._is_non_amqp_topic else self.declared.priority(requested)
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
             due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
@@ -147,10 +142,8 @@ class Topic(Outbox[Item]):
     def _add_record(
         self, envelope: Envelope, body: bytes, receipt: Receipt, priority: int, deliver_at_ms: int, expires_at_ms: int
     ) -> None:
-        image = self._context.cluster.image
-        seals = image.users.seals
-        is_legacy = image.cluster_version < AMQP_HEADERS
-        parts = record_parts(envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy)
+        seals = self._context.cluster.image.users.seals
+        parts = record_parts(envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals)
         size = sum(map(len, parts))
         self._add((parts, size, priority, record_key_of(envelope)), size, receipt)
 

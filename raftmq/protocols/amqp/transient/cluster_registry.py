@@ -51,7 +51,7 @@ class _PeerDirectoryCopy:
 
 
 def _serialize_home(home: QueueHome) -> str:
-    """Serialize a queue's fact. An incarnation, which earlier releases cannot read, is 0 while any of them may run."""
+    """Serialize a queue's fact."""
     incarnation = f"/{home.vhost_incarnation}" if home.vhost_incarnation else ""
     return f"{home.born}{incarnation} {home.declared.label}"
 

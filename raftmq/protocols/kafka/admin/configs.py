@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
-from raftmq.errors import ClusterTooOld, InvalidArgument, PermissionDenied, UnexpectedVersion, UnknownTopic
+from raftmq.errors import InvalidArgument, PermissionDenied, UnexpectedVersion, UnknownTopic
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.admin.config_catalog import STORED
 from raftmq.protocols.kafka.admin.topics import default_policy, respond_per_item, warn_of_two_replicas
@@ -170,7 +170,7 @@ async def _alter_each_resource(
         )
         settings = topic_configs.read(changes.items(), topic.replication_factor, topic.kafka_settings)
         TOPIC_SETTINGS.write(settings, alteration)
-        await topic_configs.write(session, rpc_methods.ALTER_TOPIC, alteration)
+        await session.call(rpc_methods.ALTER_TOPIC, alteration)
         if not request.validate_only:
             warn_of_two_replicas(topic.name, topic.replication_factor, changes)
         return {}
@@ -207,7 +207,7 @@ async def _respond_per_resource(resources: Sequence[Any], work: Callable[[Any], 
     async def respond(resource: Any) -> Response:
         try:
             return await work(resource)
-        except (PermissionDenied, UnknownTopic, ClusterTooOld) as error:
+        except (PermissionDenied, UnknownTopic) as error:
             if resource.resource_type != GROUP:
                 raise
             code = (

@@ -14,17 +14,12 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, cast
+from typing import Any
 
-from google.protobuf.message import Message
-
-from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import AGE_MAX_MS, Setting, Value
-from raftmq.core.metadata.feature_gates import batch_bytes_max
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.raft.membership import majority
-from raftmq.errors import ClusterTooOld, InvalidArgument
-from raftmq.protocols.client_context import CALL_MS
+from raftmq.errors import InvalidArgument
 from raftmq.protocols.kafka.admin.config_catalog import (
     ALWAYS_FALSE,
     LOG_APPEND_TIME,
@@ -35,9 +30,8 @@ from raftmq.protocols.kafka.admin.config_catalog import (
     ConfigSource,
     ConfigType,
 )
-from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.settings import TOPIC_SETTINGS
-from raftmq.v1 import admin_pb2, broker_pb2
+from raftmq.v1 import broker_pb2
 
 MIN_IN_SYNC = "min.insync.replicas"
 CLEANUP = "cleanup.policy"
@@ -238,32 +232,6 @@ def _format_value(name: str, value: Value) -> str:
     if name == LONGEST_LAG and not value:
         return str(LONG_MAX)
     return "-1" if name in (RETENTION_MS, RETENTION_BYTES) and not value else str(value)
-
-
-async def write[ResponseT: Message, Change: (admin_pb2.CreateTopicRequest, admin_pb2.AlterTopicRequest)](
-    session: KafkaSession, method: Method[Change, ResponseT], request: Change, within_ms: int = CALL_MS
-) -> ResponseT:
-    """Send the broker a request that creates a topic or changes its settings.
-
-    During an upgrade, drop the settings without effect that the cluster cannot store yet, and lower the batch size
-    limit to what it allows.
-    """
-    if request.max_batch_bytes > (allowed := batch_bytes_max(session.calls.cluster_version)):
-        request.max_batch_bytes = allowed
-    local_retention = [TOPIC_SETTINGS[NAMES[name]].path for name in LOCAL_RETENTION]
-    idle = [local_retention, [TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
-    if not uses_log_append_time(request.kafka_settings):
-        idle.append(["kafka_settings"])
-    if request.cleanup_policy > broker_pb2.CLEANUP_POLICY_DELETE:
-        idle = [local_retention]
-    while True:
-        try:
-            return await session.call(method, request, within_ms)
-        except ClusterTooOld:
-            if not idle:
-                raise
-            for field in idle.pop(0):
-                cast(Message, request).ClearField(field)
 
 
 # -- from settings to Kafka's configs ----------------------------------------------------------------------------------

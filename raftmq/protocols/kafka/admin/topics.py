@@ -139,7 +139,7 @@ class TopicHandlers:
             replicas = creation.replication_factor or self._policy.replication_factor
             TOPIC_SETTINGS.write(topic_configs.read(configs.items(), replicas), creation)
             creation.timeout.FromMilliseconds(within_ms)
-            created = (await topic_configs.write(session, rpc_methods.CREATE_TOPIC, creation, within_ms + 1_000)).topic
+            created = (await session.call(rpc_methods.CREATE_TOPIC, creation, within_ms + 1_000)).topic
             if not request.validate_only:
                 warn_of_two_replicas(topic.name, replicas, configs)
             return {

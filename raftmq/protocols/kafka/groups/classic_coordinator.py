@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING
 from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL
 from raftmq.core.consumer_groups.commands import Leave, SetClassicMembers
 from raftmq.core.consumer_groups.types import Member
-from raftmq.core.metadata.feature_gates import KAFKA
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import RaftmqError, UnknownMember
 from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
@@ -176,8 +175,6 @@ class ClassicGroupHandlers:
         """Write a consumer group's membership to the coordinator's log if it has changed. This can raise
         RaftmqError.
         """
-        if self._coordinators.image.cluster_version < KAFKA:
-            return
         members = serialize_membership(group)
         logged_group = self._coordinators.find_group(name)
         if members != (None if logged_group is None else logged_group.classic):

@@ -34,7 +34,6 @@ from raftmq.core.consumer_groups.types import ClassicMembers, TopicPartition, pa
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import (
-    ClusterTooOld,
     FencedMember,
     InvalidArgument,
     NotReady,
@@ -325,7 +324,7 @@ def _heartbeat_error_code(error: RaftmqError) -> ErrorCode:
             return ErrorCode.TOPIC_AUTHORIZATION_FAILED
         case InvalidArgument(field="pattern"):
             return ErrorCode.INVALID_REGULAR_EXPRESSION
-        case InvalidArgument(field="assignor") | ClusterTooOld(field="assignor"):
+        case InvalidArgument(field="assignor"):
             return ErrorCode.UNSUPPORTED_ASSIGNOR
         case FencedMember():
             return ErrorCode.FENCED_INSTANCE_ID

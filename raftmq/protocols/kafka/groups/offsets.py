@@ -14,7 +14,6 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.consumer_groups.commands import DeleteOffsets
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.core.metadata.feature_gates import KAFKA, OFFSETS_LEFT
 from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import (
     GroupNotEmpty,
@@ -161,7 +160,7 @@ class OffsetHandlers:
         generation = 0
         if group is not None and commit.member_id:
             group.check_owns_partitions(commit.member_id, commit.member_epoch, keys)
-            generation = group.generation if self._coordinators.image.cluster_version >= OFFSETS_LEFT else 0
+            generation = group.generation
         with suppress(UnknownGroup):  # it has no offsets
             await self._coordinators.change(name, DeleteOffsets(tuple(keys), generation))
         return codes
@@ -222,7 +221,6 @@ class OffsetHandlers:
         is_classic = True
         is_here = True
         in_transaction = commit.HasField("transaction")
-        is_logged = self._coordinators.image.cluster_version >= KAFKA
         try:
             logged_group = self._coordinators.find_group(name)
             is_classic = not (logged_group and logged_group.members)
@@ -240,10 +238,10 @@ class OffsetHandlers:
             elif not is_member:
                 raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
         except GroupError as error:
-            if not (is_logged and is_member and error.code in _ELSEWHERE):
+            if not (is_member and error.code in _ELSEWHERE):
                 raise
             is_here = False
-        if is_member and (is_logged or not is_classic):
+        if is_member:
             commit.member_id, commit.member_epoch = request.member_id, max(request.generation_id, 0)
             commit.rewind |= is_here
         return ErrorCode.ILLEGAL_GENERATION if is_classic or in_transaction else ErrorCode.STALE_MEMBER_EPOCH

@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.common import rpc_methods
-from raftmq.core.metadata.feature_gates import KAFKA, KAFKA_NULLS
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import (
     FLAG_TRANSACTIONAL,
@@ -25,9 +24,7 @@ from raftmq.core.records.batch import (
     BrokerBuiltBatch,
     CheckedBatch,
     PlainRecords,
-    build_broker_batch,
     check_batch,
-    decode_record_set,
     decode_records_lazily,
     plain_records,
 )
@@ -197,16 +194,14 @@ class ProduceHandler:
             request.tasks.append(asyncio.create_task(call, name="kafka-append"))
 
     def _to_storage_format(self, name: str, batch: BrokerBuiltBatch) -> _Records:
-        """Return a Kafka batch in the form to store. It is converted to raftmq's record format unless all nodes support
-        Kafka's.
+        """Return a Kafka batch in the form to store.
 
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
         others. The topic's size limit applies to the batch as it was sent, so they must be small in both forms.
         """
         header = batch.header
-        image = self._view.image
         if header.count <= FEW and not header.producer_id and not header.flags:
-            topic = image.topics.get(name)
+            topic = self._view.image.topics.get(name)
             payload = batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
             if kafka_batch.length(payload) <= small_bytes and check_decodable_if_small(header, payload):
@@ -216,11 +211,8 @@ class ProduceHandler:
                     and types_pb2.RecordSet(records=records).ByteSize() <= small_bytes
                 ):
                     return records
-        if image.cluster_version >= KAFKA:
-            header.keeps_nulls = image.cluster_version >= KAFKA_NULLS
-            return batch
-        _, raw = decode_record_set(header, batch.records)
-        return build_broker_batch(header, raw, types_pb2.CODEC_LZ4)
+        header.keeps_nulls = True
+        return batch
 
     def _try_begin_direct_append(self, request: _Request, batch: _Batch, records: _Records) -> bool:
         """Hand the records to the partition's leader, and return True, unless that takes a Produce call."""
@@ -232,8 +224,7 @@ class ProduceHandler:
                 return False
             else:
                 checked = check_batch(records, max_batch_bytes=ANY_SIZE)
-                version = self._view.image.cluster_version
-                checked = with_kafka_sequences(checked, version, resumes=batch.resumes)
+                checked = with_kafka_sequences(checked, resumes=batch.resumes)
         except RaftmqError:
             return False
         append = CheckedAppend(batch.topic, batch.index, checked, ACKS[request.acks], request.timeout_ms)

@@ -16,7 +16,6 @@ import structlog
 from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
 from raftmq.core.consumer_groups.state_machine import UNUSED_GROUP_MS
-from raftmq.core.metadata.feature_gates import GROUP_KINDS
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols import privileged_calls
@@ -54,9 +53,7 @@ class ShareGroupExpiry:
             before = empty
             empty = {}
             image = self._store.image
-            async for name in iterate_with_pauses(
-                sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()
-            ):
+            async for name in iterate_with_pauses(sorted(image.share_groups)):
                 with suppress(GroupError, RaftmqError):  # it has members or another coordinator, or is unavailable
                     group = self._members.membership(AuthorizedGroupName(name))
                     async with group.lock:

@@ -14,7 +14,6 @@ from raftmq.common.auth.acl_rules import Operation, Resource
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
-from raftmq.core.metadata.feature_gates import GROUP_KINDS, NEW_CLUSTER, SHARE_GROUPS
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
 from raftmq.core.metadata.share_groups import ShareGroupConfig, ShareGroupSet, queue_groups_of, share_group
@@ -86,12 +85,7 @@ class ShareGroupStore:
         if not await self._view.controller.catch_up(CHANGE_WITHIN_MS):
             raise NotReady("this node cannot confirm the state of share groups: the controller is unreachable")
 
-    def _require_cluster_version(self) -> None:
-        if self.image.cluster_version != NEW_CLUSTER:
-            self._view.expect_cluster_version(SHARE_GROUPS)
-
     async def _update_with_retries(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
-        self._require_cluster_version()
         for _ in range(CHANGE_ATTEMPTS):
             current = self.get(name)
             change = change_of(current)
@@ -122,9 +116,7 @@ class ShareGroupStore:
 
     def _initial_settings(self, group: ShareGroupSet, topic: str, session: KafkaSession) -> QueueSettings:
         """Return the settings of a new queue group, which keeps its dead letters if it cannot copy them."""
-        settings = share_configs.initial_settings(self._effective_configs(group), topic)
-        if not NEW_CLUSTER < self.image.cluster_version < GROUP_KINDS:  # otherwise it gets its kind with that version
-            settings = replace(settings, kind="share")
+        settings = replace(share_configs.initial_settings(self._effective_configs(group), topic), kind="share")
         if not (destination := settings.dead_letter_topic):
             return settings
         try:
@@ -183,7 +175,6 @@ class ShareGroupStore:
         for config, value in changes.items():
             share_configs.check(config, value)
         await self.refresh()
-        self._require_cluster_version()
         if request.settings.dead_letter_topic:
             self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
 

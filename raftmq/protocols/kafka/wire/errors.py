@@ -161,7 +161,7 @@ def code_of(error: RaftmqError) -> ErrorCode:
 def admin_error_fields(error: RaftmqError, code: ErrorCode | None = None) -> dict[str, object]:
     """Return the error fields of a response to an admin request about the whole cluster."""
     if code is None:
-        is_policy = isinstance(error, errors.PreconditionFailed | errors.ClusterTooOld)
+        is_policy = isinstance(error, errors.PreconditionFailed)
         code = ErrorCode.POLICY_VIOLATION if is_policy else code_of(error)
     return {"error_code": code, "error_message": error.message}
 
@@ -197,9 +197,7 @@ def coordinator_error_code(error: RaftmqError | GroupError) -> ErrorCode:
 
 def share_group_error_fields(error: RaftmqError | GroupError) -> dict[str, object]:
     """Return the error fields of a response about a share group as a whole."""
-    if isinstance(error, errors.ClusterTooOld):
-        code = ErrorCode.UNSUPPORTED_VERSION
-    elif isinstance(error, errors.UnknownTopic | errors.PermissionDenied) and error.field.startswith("topics"):
+    if isinstance(error, errors.UnknownTopic | errors.PermissionDenied) and error.field.startswith("topics"):
         code = ErrorCode.TOPIC_AUTHORIZATION_FAILED  # a missing topic is not an error, so this one is hidden by ACLs
     elif isinstance(error, errors.UnknownTopic | errors.UnknownQueueGroup):  # it was deleted during the request
         code = ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -235,7 +233,7 @@ def transaction_error_code(error: RaftmqError, *, knows_fenced: bool = False) ->
         return ErrorCode.CONCURRENT_TRANSACTIONS
     if isinstance(error, errors.Unavailable | errors.NotLeader | errors.DeadlineExceeded | errors.Exhausted):
         return ErrorCode.COORDINATOR_NOT_AVAILABLE
-    if isinstance(error, errors.PermissionDenied | errors.Unauthenticated | errors.ClusterTooOld):
+    if isinstance(error, errors.PermissionDenied | errors.Unauthenticated):
         return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED  # the only code that ends producers of all kinds at once
     code = code_of(error)
     if code is ErrorCode.INVALID_PRODUCER_EPOCH and knows_fenced:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.exchanges import SNS, ExchangeRecord
-from raftmq.core.metadata.feature_gates import SNS_ATTRIBUTES
 from raftmq.errors import AlreadyExists, NotReady, PreconditionFailed, UnknownExchange
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, find_queue
@@ -94,7 +93,7 @@ async def create_topic(session: SqsSession, params: Json) -> Json:
     if not is_seen or name not in session.context.cluster.image.exchanges:
         exchange_mapping.check_name(name)
         request = exchanges_pb2.DeclareExchangeRequest(
-            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=_serialize_label(session, wanted), brief=True
+            name=name, kind=exchanges_pb2.EXCHANGE_KIND_FANOUT, label=wanted.label, brief=True
         )
         with suppress(AlreadyExists):
             await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)
@@ -107,17 +106,6 @@ async def create_topic(session: SqsSession, params: Json) -> Json:
     if present.with_attributes(given) != present or not tags.items() <= present.tags.items():
         raise invalid_parameter_error("Attributes: Topic already exists with different attributes or tags")
     return {"TopicArn": topic_arn(session.region, name)}
-
-
-def _serialize_label(session: SqsSession, label: TopicLabel) -> str:
-    """Serialize an SNS topic's attributes for the free-form text field (`label`) of the exchange that implements the
-    topic.
-
-    Raise ClusterTooOld if some node would ignore one of them.
-    """
-    if label.texts or label.message_bytes:
-        session.context.view.expect_cluster_version(SNS_ATTRIBUTES)
-    return label.label
 
 
 async def delete_topic(session: SqsSession, params: Json) -> Json:
@@ -169,7 +157,7 @@ async def _update_topic_metadata(session: SqsSession, name: str, change: Callabl
             )
         request.replaced_label, request.label = (
             topic.label,
-            _serialize_label(session, change(parse_topic_label(topic.label))),
+            change(parse_topic_label(topic.label)).label,
         )
         try:
             await session.call(rpc_methods.DECLARE_EXCHANGE, request, retry=True)

@@ -18,7 +18,7 @@ from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.default_paths import environment_without_overrides
-from raftmq.errors import ClusterTooOld, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import PreconditionFailed, RaftmqError
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, poll_until
@@ -149,8 +149,6 @@ class MoveReplicasFault(Fault[MoveReplicas]):
     async def _change_replication_factor(self, factor: int) -> None:
         resize = partial(self.run_context.admin.cluster.change_replication_factor, TOPIC)
         self._resized += await self._run_operation(resize(factor + 1))
-        if self._ended.keys() & {ClusterTooOld.reason, Unimplemented.reason}:
-            raise NotAsPlanned("the cluster's release cannot change a replication factor")
         while not await self._run_operation(resize(factor)):  # the run must end with the original factor
             pass
 

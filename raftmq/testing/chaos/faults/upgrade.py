@@ -10,7 +10,7 @@ from raftmq.client.types import ClusterVersion
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import ClusterTooOld
 from raftmq.testing.chaos.fault_schema import Upgrade
-from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
+from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.faults.processes import restart_gracefully
 
 CALL_TIMEOUT_MS = 30_000
@@ -67,10 +67,7 @@ class UpgradeFault(Fault[Upgrade]):
         return await retrying(self.run_context.admin.cluster.raise_version, CLUSTER_VERSION, timeout_ms=CALL_TIMEOUT_MS)
 
     async def _cluster_version(self) -> ClusterVersion:
-        version = (await self.run_context.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
-        if version is None:
-            raise NotAsPlanned("the previous release is too old for this fault: it does not report its cluster version")
-        return version
+        return (await self.run_context.admin.cluster.describe(timeout_ms=CALL_TIMEOUT_MS)).version
 
     async def heal(self) -> None:
         await self.restart_exited_targets()

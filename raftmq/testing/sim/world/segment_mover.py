@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
+from raftmq.common.ids import Generation
+from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
-from raftmq.node.storage.segments.appender import FileStep
+from raftmq.node.storage.segments.appender import Appender, FileStep, OpenSegment
+from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.mover import TailMover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
@@ -31,8 +33,8 @@ class SegmentPlan:
     enabled_after: int
     """Until then, logs grow in the database alone, as before an upgrade."""
     summary_every: int
-    format_version: int = CLUSTER_VERSION
-    """The files and their catalog are written as in this cluster version."""
+    catalogs_terms: bool = True
+    """Without this, the mover leaves the terms out of the catalog, as releases before 0.7.0 did."""
 
     def tune(self, node_core: NodeCore) -> None:
         node_core.replicas.summary_every = self.summary_every
@@ -57,9 +59,22 @@ def draw_segment_plan(rng: Random) -> SegmentPlan | None:
     interval = rng.choice((30_000, 200_000, 600_000))
     enabled_after = rng.choice((0, 0, 0, 2_000_000))
     summary_every = rng.choice((1, 4, 16))
-    format_version = rng.choice((SEGMENT_FILES, CLUSTER_VERSION))
+    catalogs_terms = rng.choice((False, True))
     sizes = replace(sizes, direct_bytes_min=rng.choice((1, 100, 400, sizes.direct_bytes_min)))
-    return SegmentPlan(sizes, interval, enabled_after, summary_every, format_version)
+    return SegmentPlan(sizes, interval, enabled_after, summary_every, catalogs_terms)
+
+
+class _AppenderWithoutTerms(Appender):
+    def append(
+        self, generation: Generation, extended: OpenSegment | None, entries: Sequence[LogEntry]
+    ) -> Generator[FileStep, None, Segment]:
+        segment = yield from super().append(generation, extended, entries)
+        return segment._replace(terms=b"", last_chain=CHAIN_LOST)
+
+
+def omit_terms(mover: TailMover) -> None:
+    """Make `mover` write the catalog rows of releases before 0.7.0."""
+    mover._appender = _AppenderWithoutTerms(mover._store)
 
 
 class SimCheckpointThread:
@@ -71,6 +86,8 @@ class SimCheckpointThread:
         self._rng = rng
         self._counts = counts
         self._mover = TailMover(process.node.logs)
+        if not plan.catalogs_terms:
+            omit_terms(self._mover)
         self._steps: Iterator[FileStep] | None = None
         self._mover.examine_all()
         self._schedule_step(rng.randint(1, plan.interval))
@@ -81,7 +98,7 @@ class SimCheckpointThread:
     def _checkpoint(self) -> Iterator[FileStep]:
         yield from self._mover.remove_garbage()
         if self._process.agenda.now >= self._plan.enabled_after:
-            self._mover.enable(min(self._plan.format_version, self._process.core.controller.image.cluster_version))
+            self._mover.enable()
         yield from self._mover.move_tails()
 
     def _step(self) -> None:

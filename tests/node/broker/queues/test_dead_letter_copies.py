@@ -13,7 +13,6 @@ import pytest
 
 from raftmq.common.ids import GroupId, QueueId
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
-from raftmq.core.metadata.feature_gates import PARKINGS_NAMED
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.users import NO_USERS, Users
 from raftmq.core.partition.queues.commands import MarkDeadLettersRouted
@@ -52,7 +51,7 @@ class Node:
             5: QueueGroupRecord(5, 1, "billing", settings),
             6: QueueGroupRecord(6, 1, "plain", QueueSettings()),
         }
-        self.image = SimpleNamespace(topics={"orders": topic}, queue_groups=self.groups, cluster_version=PARKINGS_NAMED)
+        self.image = SimpleNamespace(topics={"orders": topic}, queue_groups=self.groups)
         self.image.exchanges, self.image.partition = {}, lambda _: (topic, partition)
         self.image.users = NO_USERS
         self.budget = MemoryBudget()
@@ -186,14 +185,11 @@ async def test_forwarded_dead_letter_keeps_its_dedup_id_on_retry_and_gets_a_new_
     assert first == repeated != parked_again
 
 
-async def test_raft_command_marking_dead_letters_as_forwarded_has_no_timestamps_at_an_old_cluster_version() -> None:
+async def test_raft_command_marking_dead_letters_as_forwarded_names_when_each_was_parked() -> None:
     node = Node([letter(0), letter(1, parked_tick=78)])
     await node.look()
-    node.image.cluster_version = PARKINGS_NAMED - 1
-    node.parked = [letter(2)]
-    await node.look()
     marked = [(list(op.offsets), list(op.parked_ticks)) for op in node.ops]
-    assert marked == [([0, 1], [77, 78]), ([2], [])]
+    assert marked == [([0, 1], [77, 78])]
 
 
 async def test_forwarded_dead_letter_has_its_timestamps_priority_and_headers_clamped_to_valid_ranges() -> None:
@@ -289,10 +285,6 @@ async def test_large_dead_letter_is_compressed_and_partitioned_by_key() -> None:
 async def test_enabling_remove_after_forwarding_deletes_forwarded_dead_letters_without_resending_them() -> None:
     node = Node([], remove=True)
     node.copied_before = [letter(3, parked_tick=7), letter(4, parked_tick=8)]
-    node.image.cluster_version = PARKINGS_NAMED - 1
-    await node.look()
-    assert node.ops == [], "a message that is parked again looks like one that was copied"
-    node.image.cluster_version = PARKINGS_NAMED
     await node.look()
     assert [(list(op.offsets), op.remove, list(op.parked_ticks)) for op in node.ops] == [([3, 4], True, [7, 8])]
     assert node.requests == []

@@ -8,11 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import LeaseExpired
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
-from raftmq.node.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
@@ -104,19 +102,13 @@ def test_queue_receive_can_fill_its_batch_from_all_partitions_that_the_node_lead
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("has_times", [True, False])
-def test_first_delivery_time_survives_redelivery_and_failover(
-    queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if not has_times:
-        for feature in ("FIRST_DELIVERIES", "DUE_TIMES", "WHOLE_LOGS"):
-            monkeypatch.setattr(settings, feature, CLUSTER_VERSION + 1)
+def test_first_delivery_time_survives_redelivery_and_failover(queues: Queues) -> None:
     queues.declare(lease_ms=1_000)
     queues.send(0, 1, 2, 3)
     queues.pass_time(2)
     before, (released, alone, unseen, _) = queues.wall_ms, queues.take()
     first = released.first_delivery_time_ms
-    assert before <= first <= queues.wall_ms if has_times else first == 0
+    assert before <= first <= queues.wall_ms
     queues.settle_all("Release", [released])
     queues.settle_all("Extend", [alone], lease=duration_from_ms(200), alone=True)
     queues.settle_all("Release", [unseen], undelivered=True)
@@ -126,7 +118,7 @@ def test_first_delivery_time_survives_redelivery_and_failover(
         messages = queues.take()
         times = {message.offset: message.first_delivery_time_ms for message in messages}
         assert (times[0], times[1], times[3]) == (first, first, first)
-        assert (times[2] > first) == has_times
+        assert times[2] > first
         queues.settle_all("Release", messages[:1])  # The others expire together, which takes another path.
 
 

@@ -7,12 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues import command_handlers
-from raftmq.errors import ClusterTooOld, QueueFull
+from raftmq.errors import QueueFull
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
-from raftmq.node.broker.queues import groups
-from raftmq.node.queues import read_ahead, settings
+from raftmq.node.queues import read_ahead
 from raftmq.v1 import exchanges_pb2
 from tests.node.broker.queue_nodes import ORDERS, Queues, running, values
 
@@ -287,19 +285,6 @@ def test_queue_purge_keeps_in_flight_messages_and_dead_letters(queues: Queues, m
     queues.settle_all("Release", [leased])
     queues.send(7, key=b"ann")
     assert values(queues.take()) == [0, 7]
-
-
-def test_older_cluster_version_rejects_a_queue_purge_and_counts_a_requeue_as_a_delivery_attempt(
-    queues: Queues, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    queues.declare()
-    for module in (groups, settings):
-        monkeypatch.setattr(module, "SWEEPS", CLUSTER_VERSION + 1)
-    queues.send(0)
-    queues.settle_all("Release", queues.take(), undelivered=True)
-    assert [message.attempt for message in queues.take()] == [2]
-    with pytest.raises(ClusterTooOld):
-        queues.ask("Purge")
 
 
 # -- dead letters ------------------------------------------------------------------------------------------------------

@@ -7,13 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, DUE_TIMES, supported_settings
-from raftmq.core.partition import commands
-from raftmq.errors import ClusterTooOld, QueueFull
+from raftmq.errors import QueueFull
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
-from raftmq.node.broker.queues import admin
-from raftmq.node.queues import maintenance, settings
-from raftmq.settings import QueueSettings
+from raftmq.node.queues import maintenance
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
@@ -164,28 +160,3 @@ def test_ack_after_lease_expiry_succeeds_until_the_next_receive_dead_letters_the
     queues.settle_all("Ack", [late])
     assert values(queues.take(1)) == [2]
     assert queues.parked() == {1: "TOO_MANY_DELIVERIES"}
-
-
-def test_older_cluster_version_caps_priority_at_9_and_counts_a_delayed_messages_ttl_from_its_send(
-    queues: Queues, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (admin, settings):
-        monkeypatch.setattr(module, "DUE_TIMES", CLUSTER_VERSION + 1)
-    monkeypatch.setattr(settings, "WHOLE_LOGS", CLUSTER_VERSION + 1)
-    queues.pass_time(1)  # The partition has applied its deduplication window, which is a newer command.
-    monkeypatch.setattr(commands, "NEWEST_VERSION", commands.TIMED_VERSION)
-    queues.declare(message_ttl_ms=500)
-    for priority in (8, 9, 255):
-        queues.send(priority, priority=priority)
-    assert values(queues.take()) == [9, 255, 8]
-    queues.send(0, deliver_at_ms=queues.wall_ms + 5_000)
-    queues.pass_time(0.6)
-    assert queues.counts().expired == 1
-    with pytest.raises(ClusterTooOld):
-        queues.ask("SeekGroup", latest=True, forget_record_ids=True)
-
-
-def test_queue_settings_unsupported_by_an_older_cluster_are_omitted() -> None:
-    wanted = QueueSettings(late_acks=True, delay_ms=5, dead_letter_on_receive=True)
-    assert supported_settings(wanted, DUE_TIMES) == wanted
-    assert supported_settings(wanted, DUE_TIMES - 1) == QueueSettings(late_acks=True)

@@ -23,7 +23,7 @@ from raftmq.common.auth.scram import make_verifiers
 from raftmq.common.rpc import EVERY_NAME, Method
 from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
-from raftmq.core.metadata.feature_gates import AMQP
+from raftmq.core.metadata.feature_gates import MIN_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.users import UserSet
 from raftmq.core.records.batch import make_batch
@@ -105,7 +105,7 @@ async def test_permission_denied_error_names_the_missing_permission(guarded: Nod
 
 
 async def test_create_topics_authorizes_each_topic_and_its_queue_groups(guarded: Node) -> None:
-    guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(AMQP))
+    guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(MIN_VERSION))
     create = int(Operation.CREATE)
     alter = int(Operation.ALTER)
     allow(guarded, Rule("billing", TOPIC, "b*", create), Rule("billing", TOPIC, "bq*", READ))

@@ -8,7 +8,6 @@ from random import Random
 
 import pytest
 
-from raftmq.core.metadata.feature_gates import SEGMENT_FILES
 from raftmq.node.io_interfaces import StorageStalled
 from raftmq.node.storage.segments.direct_writes import LOGS_MAX
 from raftmq.node.storage.segments.sizes import MIB, SegmentSizes
@@ -98,9 +97,9 @@ def test_one_write_syncs_the_files_of_only_the_largest_appends():
     assert [log for log in logs if tail(disk, log)] == [1, 2]
 
 
-def test_database_takes_large_appends_before_the_cluster_version_has_terms_in_the_catalog():
+def test_database_takes_large_appends_until_the_mover_is_enabled():
     disk = Disk(sizes=DIRECT)
-    disk.mover.enable(SEGMENT_FILES)
+    disk.store.writes_segments = False
     append(disk, LogBuilder())
     assert disk.files == []
 

@@ -10,10 +10,8 @@ from pamqp.commands import Basic, Channel, Queue
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.queues import receive
 from raftmq.node.queues import lease_grace
 from raftmq.node.queues.maintenance import COMMIT_NOTICE_MS
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, Scheduler
@@ -268,12 +266,7 @@ def test_lapsed_leases_end_in_bounded_steps(monkeypatch):
         cluster.run(scenario())
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_before_the_upgrade(
-    monkeypatch, is_upgraded
-):
-    monkeypatch.setattr(receive, "LEASE_GRACE_FLAG", CLUSTER_VERSION + (not is_upgraded))
-
+def test_only_a_receive_with_the_lease_grace_flag_gets_extra_lease_time():
     async def create():
         async with cluster.amqp(1) as amqp:
             await amqp.declare("jobs")
@@ -297,7 +290,7 @@ def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_be
     with front_end_cluster() as cluster:
         cluster.run(create())
         assert has_grace("amqp", worker="amqp-node-1-new", lease_grace=True)
-        assert has_grace("amqp", worker="amqp-node-1-old") != is_upgraded
+        assert not has_grace("amqp", worker="amqp-node-1-old")
         assert not has_grace("workers", worker="amqp-node-1-grpc")
 
 

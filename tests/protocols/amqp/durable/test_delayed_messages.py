@@ -57,25 +57,6 @@ def test_delayed_message_is_routed_by_the_bindings_at_its_due_time(cluster: Fron
     cluster.run(scenario())
 
 
-def test_delayed_message_is_routed_at_publish_on_an_older_cluster_version(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(delayed_messages, "LATE_ROUTING", CLUSTER_VERSION + 1)
-
-    async def scenario() -> None:
-        async with cluster.amqp(1) as amqp:
-            await delayed_exchange(amqp, "upgrading")
-            await amqp.declare("early")
-            await amqp.bind("early", "upgrading")
-            await amqp.publish("", b"job", exchange="upgrading", headers=DELAY)
-            await amqp.call(Exchange.Delete(exchange="upgrading"))
-            assert await amqp.drain("early") == []
-            await asyncio.sleep(DUE_S)
-            assert await amqp.drain("early") == [b"job"]
-
-    cluster.run(scenario())
-
-
 def test_delayed_message_is_retried_for_a_full_queue_without_duplicates(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp:

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import asdict
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import AGE_MAX_MS
-from raftmq.core.metadata.feature_gates import LARGE_BATCHES, SMALL_BATCH_BYTES
 from raftmq.core.metadata.topics import TopicPolicy, with_defaults
-from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.errors import InvalidArgument
 from raftmq.protocols.kafka.admin.config_catalog import ConfigSource
-from raftmq.protocols.kafka.admin.topic_configs import describe, read, uses_log_append_time, write
+from raftmq.protocols.kafka.admin.topic_configs import describe, read
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
-from raftmq.v1 import admin_pb2, broker_pb2
+from raftmq.v1 import broker_pb2
 
 STREAMS = {"cleanup.policy": "delete", "segment.bytes": "52428800", "retention.ms": "-1"}
 
@@ -119,36 +115,5 @@ def test_invalid_or_unsupported_topic_config_is_rejected_by_name(name: str, valu
         read([(name, value)], 3)
 
 
-class SessionAtClusterVersion:
-    """A fake session on a cluster at `version`."""
-
-    def __init__(self, version: int) -> None:
-        self._version = version
-        self.calls = SimpleNamespace(cluster_version=version)
-
-    async def call(self, _method: AnyMethod, request: admin_pb2.CreateTopicRequest, _within_ms: int) -> dict[str, Any]:
-        given: dict[str, Any] = TOPIC_SETTINGS.explicit_values(request)
-        is_large = request.max_batch_bytes > SMALL_BATCH_BYTES
-        if max(TOPIC_SETTINGS.min_cluster_version(TopicSettings(**given)), LARGE_BATCHES * is_large) > self._version:
-            raise ClusterTooOld("not yet")
-        return given
-
-
-async def test_older_cluster_version_drops_no_op_kafka_topic_configs_and_rejects_those_with_an_effect() -> None:
-    stamped = "message.timestamp.type=LogAppendTime"
-    assert uses_log_append_time(stamped)
-    request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)
-    for version, kept in ((10, {"kafka_settings", "min_dirty_percent"}), (9, {"kafka_settings"}), (8, set())):
-        session: Any = SessionAtClusterVersion(version)
-        asked = admin_pb2.CreateTopicRequest.FromString(request.SerializeToString())
-        assert (await write(session, "", asked)).keys() == kept
-    for needed in ({"kafka_settings": stamped}, {"cleanup_policy": broker_pb2.CLEANUP_POLICY_COMPACT}):
-        with pytest.raises(ClusterTooOld):
-            await write(session, "", admin_pb2.CreateTopicRequest(**needed))
-
-
-@pytest.mark.parametrize(("version", "mib"), [(12, 8), (13, 17)])
-async def test_max_message_bytes_is_capped_at_the_maximum_of_the_cluster_version(version: int, mib: int) -> None:
-    request = admin_pb2.CreateTopicRequest()
-    TOPIC_SETTINGS.write(read([("max.message.bytes", "20971520")], 3), request)
-    assert (await write(SessionAtClusterVersion(version), "", request))["max_batch_bytes"] == mib * 2**20
+def test_max_message_bytes_is_capped_at_the_largest_batch() -> None:
+    assert read([("max.message.bytes", "20971520")], 3)["max_batch_bytes"] == 17 * 2**20

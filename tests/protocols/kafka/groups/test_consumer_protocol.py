@@ -14,7 +14,6 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.core.consumer_groups.types import Assignor
-from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, FORWARDED_COMMITS, RANGE_ASSIGNOR, TRANSACTIONS
 from raftmq.errors import LeadershipLost, NoLeader
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
@@ -258,7 +257,6 @@ async def test_invalid_consumer_heartbeats_and_commits_get_kafka_error_codes(cli
 async def test_group_switches_between_classic_and_kip_848_only_when_empty_and_fences_former_members(
     clients: Clients,
 ) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
     assert (await clients.beat("new")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     assert (await clients.beat("expired", 3)).code == ErrorCode.UNKNOWN_MEMBER_ID
@@ -271,7 +269,6 @@ async def test_group_switches_between_classic_and_kip_848_only_when_empty_and_fe
 
 
 async def test_static_member_switches_between_classic_and_kip_848_without_a_session_timeout(clients: Clients) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()
     assert (await clients.beat("other", instance_id="b")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
     assert (await clients.beat("new", instance_id="a")).assigned == [0, 1, 2]
@@ -281,7 +278,6 @@ async def test_static_member_switches_between_classic_and_kip_848_without_a_sess
 
 
 async def test_classic_static_member_replaced_by_a_kip_848_member_gets_fenced_instance_id(clients: Clients) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
     group = clients.classic.group(AuthorizedGroupName(GROUP))
     group.members["b"] = replace(group.members[classic], member_id="b", instance_id="b")
@@ -291,14 +287,12 @@ async def test_classic_static_member_replaced_by_a_kip_848_member_gets_fenced_in
 
 
 async def test_new_member_does_not_change_the_majoritys_assignor(clients: Clients) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=ASSIGNOR_VOTES)
     for member, assignor in (("a", "range"), ("b", "range"), ("visitor", "uniform")):
         assert (await clients.beat(member, server_assignor=assignor)).code == 0
     assert clients.coordinators.find_group(AuthorizedGroupName(GROUP)).assignor is Assignor.RANGE
 
 
 async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clients) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     worker = await clients.join_classic("connect")
     assert (await clients.beat("a")).code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
     await clients.leave_classic(worker)
@@ -307,7 +301,6 @@ async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clien
 
 
 async def test_kip_848_join_that_loses_a_race_to_a_classic_member_gets_a_retriable_error(clients: Clients) -> None:
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     call = clients.session.call
 
     async def overtaken(*arguments: Any, **options: Any) -> Any:
@@ -323,12 +316,6 @@ async def test_classic_join_that_loses_a_race_to_a_kip_848_member_gets_unknown_m
     assert (await clients.beat("a")).assigned == [0, 1, 2]
     assert (await clients.join_group(overtaken))["error_code"] == ErrorCode.UNKNOWN_MEMBER_ID
     assert not clients.classic.group(AuthorizedGroupName(GROUP)).members
-
-
-async def test_kip_848_range_assignor_gets_unsupported_assignor_on_an_older_cluster_version(clients: Clients) -> None:
-    for version, code in ((RANGE_ASSIGNOR - 1, ErrorCode.UNSUPPORTED_ASSIGNOR), (RANGE_ASSIGNOR, 0)):
-        clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=version)
-        assert (await clients.beat("a", server_assignor="range")).code == code
 
 
 async def test_consumer_group_describe_does_not_find_a_group_without_members(clients: Clients) -> None:
@@ -391,7 +378,6 @@ async def test_offset_commit_without_a_member_id_gets_unknown_member_id_while_a_
     clients: Clients,
 ) -> None:
     """It commits without its member id, while the coordinator's log still lists it."""
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()
     clients.classic.group(AuthorizedGroupName(GROUP)).members.clear()
     assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
@@ -408,9 +394,7 @@ async def test_offset_commit_forwarded_by_a_former_coordinator_can_advance_but_n
         nodes[1].host.leaders = nodes[0].host.leaders
         coordinator, former = map(Clients, nodes)
         await coordinator.find(SimpleNamespace(key=GROUP, key_type=0), 3, coordinator.session)
-        nodes[0].cluster.image = nodes[1].cluster.image = replace(
-            nodes[0].cluster.image, cluster_version=FORWARDED_COMMITS
-        )
+        nodes[1].cluster.image = nodes[0].cluster.image
         member = (await coordinator.join_classic(), 1) if is_classic else ("a", (await coordinator.beat("a")).epoch)
         assert await former.commit(*member, p0=5) == {"p0": 0}
         assert await coordinator.commit(*member, p0=9) == {"p0": 0}
@@ -436,7 +420,6 @@ async def test_offset_commit_without_a_leader_sends_the_client_to_another_coordi
 async def test_require_stable_fetch_fails_only_for_pending_transactional_offsets(clients: Clients) -> None:
     """Older producers do not name the member for which they commit."""
     clients.node.view.transactions = FakeTransactions()
-    clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     member_id = await clients.join_classic()
     assert await clients.commit(member_id, 1, p0=3, p1=5) == {"p0": 0, "p1": 0}
     partition = SimpleNamespace(

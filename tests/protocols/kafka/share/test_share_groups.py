@@ -16,7 +16,6 @@ from raftmq.client.admin.access_rules import AccessRule
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata import share_groups
-from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SHARE_GROUPS, required_version
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC
@@ -692,16 +691,6 @@ async def test_deleting_a_share_group_keeps_queue_groups_on_other_topics(cluster
 
 
 @simulated
-async def test_share_groups_are_unsupported_on_an_older_cluster_version(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(share_store, "SHARE_GROUPS", CLUSTER_VERSION + 1)
-    async with cluster.kafka_requests(1) as kafka:
-        responses = await ShareMember(kafka, "hasty", "any").heartbeat(), await configure(kafka, "hasty", EARLIEST)
-    assert [response.error_code for response in responses] == [ErrorCode.UNSUPPORTED_VERSION] * 2
-
-
-@simulated
 async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_was_created_meanwhile(
     cluster: FrontEndCluster,
 ) -> None:
@@ -713,11 +702,10 @@ async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_w
             share_groups.set_share_group(image, group, group, [SetQueueGroup(member.topic, group.name)])
 
 
-def test_share_group_update_is_gated_by_cluster_version_and_rejected_if_based_on_stale_metadata() -> None:
+def test_share_group_update_is_rejected_if_based_on_stale_metadata() -> None:
     blank = share_groups.ShareGroupSet("billing")
     group = share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
-    assert required_version(event) == SHARE_GROUPS
     with pytest.raises(UnexpectedVersion):
         share_groups.set_share_group(MetadataImage().replay(event), blank, group, [])
 

@@ -396,7 +396,7 @@ export type ListUsersResponse = Message<"raftmq.v1.ListUsersResponse"> & {
   users: User[];
 
   /**
-   * The users have their verifiers. Nodes of earlier releases ignore `include_verifiers`.
+   * The users have their verifiers.
    *
    * @generated from field: bool has_verifiers = 3;
    */
@@ -512,8 +512,7 @@ export const AccessKeySchema: GenMessage<AccessKey> = /*@__PURE__*/
  */
 export type CreateAccessKeyRequest = Message<"raftmq.v1.CreateAccessKeyRequest"> & {
   /**
-   * A user name, as in SetUserRequest.name. It must be empty if `copy` is set, so that a node of an
-   * earlier release rejects the request instead of creating a new key.
+   * A user name, as in SetUserRequest.name. It must be empty if `copy` is set.
    *
    * @generated from field: string user = 1;
    */

@@ -204,16 +204,15 @@ export type CreateTopicRequest = Message<"raftmq.v1.CreateTopicRequest"> & {
   leaderNodeId: number;
 
   /**
-   * Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,
-   * and nodes that are down get the other replicas when they return. Earlier levels do so only if this is set.
+   * Has no effect. A topic is created if a majority of its replicas can be placed on nodes that are
+   * up, and nodes that are down get the other replicas when they return.
    *
    * @generated from field: bool despite_absent_nodes = 24;
    */
   despiteAbsentNodes: boolean;
 
   /**
-   * The nodes of each partition, in order. Empty lets the cluster choose. Needs a controller of
-   * cluster version 13.
+   * The nodes of each partition, in order. Empty lets the cluster choose.
    *
    * @generated from field: repeated raftmq.v1.ReplicaAssignment assignments = 30;
    */
@@ -221,15 +220,14 @@ export type CreateTopicRequest = Message<"raftmq.v1.CreateTopicRequest"> & {
 
   /**
    * Makes the topic a read-only mirror; see the Mirrors service. The text identifies the source
-   * cluster and topic, in at most 512 printable characters. Needs cluster version 13.
+   * cluster and topic, in at most 512 printable characters.
    *
    * @generated from field: string mirror_source = 90;
    */
   mirrorSource: string;
 
   /**
-   * Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml and
-   * cluster version 14, and excludes compaction.
+   * Moves old records to the cluster's object store. Needs `tiered_storage` in cluster.yml, and excludes compaction.
    *
    * @generated from field: optional bool tiered = 100;
    */
@@ -1454,7 +1452,7 @@ export const Admin: GenService<{
     output: typeof CreateVirtualHostResponseSchema;
   },
   /**
-   * Changes the settings of a virtual host, which may be "/". It needs cluster version 14.
+   * Changes the settings of a virtual host, which may be "/".
    *
    * @generated from rpc raftmq.v1.Admin.AlterVirtualHost
    */

@@ -121,8 +121,7 @@ export type ProduceRequest = Message<"raftmq.v1.ProduceRequest"> & {
 
   /**
    * Accept a batch of CODEC_KAFKA at any sequence if the partition does not know its producer. Set
-   * this only if no earlier batch of the producer is outstanding. It is ignored before cluster
-   * version 13.
+   * this only if no earlier batch of the producer is outstanding.
    *
    * @generated from field: bool resume_sequence = 15;
    */
@@ -315,7 +314,7 @@ export type ProduceStreamRequest = Message<"raftmq.v1.ProduceStreamRequest"> & {
   /**
    * Further requests, which are handled as if each followed in a message of its own. A busy node
    * reads few messages per second, however small they are. Such a message may have 128 requests
-   * and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+   * and 64 KiB.
    *
    * @generated from field: repeated raftmq.v1.JoinedProduceRequest more = 4;
    */
@@ -1561,7 +1560,7 @@ export type GetMetadataResponse = Message<"raftmq.v1.GetMetadataResponse"> & {
   metadataVersion: bigint;
 
   /**
-   * The responding node's clock, in milliseconds since the Unix epoch, or 0 from older nodes. Use
+   * The responding node's clock, in milliseconds since the Unix epoch. Use
    * it as the base for Record.deliver_at_ms, since the client's clock may be wrong.
    *
    * @generated from field: int64 time_ms = 6;
@@ -1632,7 +1631,7 @@ export type GetServerInfoResponse = Message<"raftmq.v1.GetServerInfoResponse"> &
 
   /**
    * The reasons why this node is not ready for clients, one line each, as in /readyz. It is empty
-   * if the node is ready or too old to report them.
+   * if the node is ready.
    *
    * @generated from field: repeated string unready = 7;
    */

@@ -26,7 +26,7 @@ export const file_raftmq_v1_cluster: GenFile = /*@__PURE__*/
 export type DescribeClusterRequest = Message<"raftmq.v1.DescribeClusterRequest"> & {
   /**
    * The node whose view to return, or 0 for the node called. The call is forwarded if that node is
-   * reachable. Older nodes answer for themselves instead, so check ResponseHeader.node_id.
+   * reachable.
    *
    * @generated from field: uint32 node_id = 1;
    */
@@ -98,8 +98,7 @@ export type ClusterNode = Message<"raftmq.v1.ClusterNode"> & {
   leaving: boolean;
 
   /**
-   * The newest cluster version that the node supports, as of its registration. It is 0 if the
-   * responding node is too old to report it.
+   * The newest cluster version that the node supports, as of its registration.
    *
    * @generated from field: uint32 max_cluster_version = 9;
    */
@@ -620,15 +619,11 @@ export type DescribeClusterResponse = Message<"raftmq.v1.DescribeClusterResponse
   topics: TopicInfo[];
 
   /**
-   * Unset if the responding node is too old to report it.
-   *
    * @generated from field: raftmq.v1.ClusterVersion version = 7;
    */
   version?: ClusterVersion | undefined;
 
   /**
-   * Unset if the responding node is too old to report it.
-   *
    * @generated from field: raftmq.v1.NodeView view = 8;
    */
   view?: NodeView | undefined;
@@ -1280,7 +1275,7 @@ export type MoveReplicaRequest = Message<"raftmq.v1.MoveReplicaRequest"> & {
 
   /**
    * All nodes that are to hold the partition, instead of `from_node_id` and `to_node_id`. Their
-   * number may differ from the present one. It needs cluster version 16.
+   * number may differ from the present one.
    *
    * @generated from field: repeated uint32 node_ids = 6;
    */
@@ -2108,7 +2103,7 @@ export const Cluster: GenService<{
   },
   /**
    * Adds or removes replicas until each partition of a topic has the given number. The topic's
-   * `min_in_sync_replicas` follows. It needs cluster version 16.
+   * `min_in_sync_replicas` follows.
    *
    * @generated from rpc raftmq.v1.Cluster.ChangeReplicationFactor
    */

@@ -1151,7 +1151,7 @@ export enum Assignor {
 
   /**
    * Divides each topic into consecutive ranges, so that a member gets the same partition numbers of
-   * topics that have the same partition count and subscribers. It needs cluster version 15.
+   * topics that have the same partition count and subscribers.
    *
    * @generated from enum value: ASSIGNOR_RANGE = 4;
    */

@@ -352,7 +352,7 @@ export type MirroredPartition = Message<"raftmq.v1.MirroredPartition"> & {
   failedGroups: number;
 
   /**
-   * From the same request. It is unset if that had none, and in nodes of earlier releases.
+   * From the same request. It is unset if that had none.
    *
    * @generated from field: raftmq.v1.Comparison comparison = 8;
    */
@@ -360,7 +360,7 @@ export type MirroredPartition = Message<"raftmq.v1.MirroredPartition"> & {
 
   /**
    * Set instead of `comparison` while this leader has received no report: the last comparison that
-   * an earlier leader received. It needs cluster version 14.
+   * an earlier leader received.
    *
    * @generated from field: raftmq.v1.Comparison inherited_comparison = 9;
    */
@@ -898,7 +898,7 @@ export const SignRecordsResponseSchema: GenMessage<SignRecordsResponse> = /*@__P
 /**
  * Fills and promotes mirrored topics, for `raftmq mirror`. A mirrored topic is created with
  * `CreateTopicRequest.mirror_source`. It has its records at the same offsets as its source, and
- * rejects all other writes with TOPIC_READ_ONLY until it is promoted. Needs cluster version 13.
+ * rejects all other writes with TOPIC_READ_ONLY until it is promoted.
  *
  * @generated from service raftmq.v1.Mirrors
  */
@@ -945,7 +945,7 @@ export const Mirrors: GenService<{
     output: typeof ReadQueueRangeResponseSchema;
   },
   /**
-   * Returns a fencing token for WriteQueueRange, and invalidates earlier ones. Needs cluster version 14.
+   * Returns a fencing token for WriteQueueRange, and invalidates earlier ones.
    *
    * @generated from rpc raftmq.v1.Mirrors.BeginQueueCopy
    */
@@ -955,8 +955,7 @@ export const Mirrors: GenService<{
     output: typeof BeginQueueCopyResponseSchema;
   },
   /**
-   * Gives the copied offsets of a range the state that they have in the source's queue group. Needs
-   * cluster version 14.
+   * Gives the copied offsets of a range the state that they have in the source's queue group.
    *
    * @generated from rpc raftmq.v1.Mirrors.WriteQueueRange
    */
@@ -1010,7 +1009,7 @@ export const Mirrors: GenService<{
   /**
    * Turns a writable topic into a mirrored one that keeps its records. Once the call has succeeded,
    * only a mirror can append to it. If it fails, it must be repeated. It fails with NOT_READY while
-   * a transaction is open in the topic. Needs cluster version 14.
+   * a transaction is open in the topic.
    *
    * @generated from rpc raftmq.v1.Mirrors.DemoteTopic
    */
@@ -1031,7 +1030,7 @@ export const Mirrors: GenService<{
   },
   /**
    * Deletes a topic whose failback is pending, and atomically creates an empty mirrored topic with
-   * its name, settings, queue groups and bindings. Needs cluster version 14.
+   * its name, settings, queue groups and bindings.
    *
    * @generated from rpc raftmq.v1.Mirrors.ReplaceTopic
    */

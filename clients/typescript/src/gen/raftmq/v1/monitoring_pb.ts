@@ -2497,7 +2497,7 @@ export const ActivityOrderSchema: GenEnum<ActivityOrder> = /*@__PURE__*/
  */
 export enum GroupProgress {
   /**
-   * Its lag has not been measured, or its coordinator is too old to report progress.
+   * Its lag has not been measured.
    *
    * @generated from enum value: GROUP_PROGRESS_UNSPECIFIED = 0;
    */

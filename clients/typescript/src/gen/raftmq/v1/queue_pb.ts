@@ -673,8 +673,7 @@ export type ReceiveResponse = Message<"raftmq.v1.ReceiveResponse"> & {
   waited?: Duration | undefined;
 
   /**
-   * The results for `acks`, by position. It is absent if there were none, or if an older node
-   * ignored them.
+   * The results for `acks`, by position. It is absent if there were none.
    *
    * @generated from field: raftmq.v1.AckResponse acked = 5;
    */
@@ -2474,7 +2473,7 @@ export type SeekGroupRequest = Message<"raftmq.v1.SeekGroupRequest"> & {
 
   /**
    * Forget the ids (ProduceRequest.record_ids) of the records before the new position, so that the
-   * same ids are accepted again. This affects the whole partition. Needs cluster version 13.
+   * same ids are accepted again. This affects the whole partition.
    *
    * @generated from field: bool forget_record_ids = 9;
    */
@@ -2769,7 +2768,7 @@ export type TemporaryQueue = Message<"raftmq.v1.TemporaryQueue"> & {
   readyBytes: bigint;
 
   /**
-   * The name of the queue's virtual host. Earlier releases leave it empty, which means "/".
+   * The name of the queue's virtual host.
    *
    * @generated from field: string vhost = 70;
    */

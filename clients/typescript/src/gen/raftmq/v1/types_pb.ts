@@ -270,7 +270,7 @@ export type Record = Message<"raftmq.v1.Record"> & {
    * `expires_at_ms`, both in milliseconds since the Unix epoch; in plain records, values that look
    * like seconds or durations are rejected. `priority` is 0 to 255. Higher priorities are delivered
    * first among a partition's oldest 1,048,576 ready messages, or 4,096 if the batch header does not
-   * flag priorities. Before cluster version 13, priorities above 9 count as 9.
+   * flag priorities.
    *
    * @generated from field: int64 deliver_at_ms = 6;
    */
@@ -417,7 +417,7 @@ export type BatchHeader = Message<"raftmq.v1.BatchHeader"> & {
 
   /**
    * For CODEC_KAFKA: set `Header.no_value` and `Record.kafka_timestamp_ms` when the records are
-   * converted. The Kafka listener sets this from cluster version 13 on.
+   * converted. The Kafka listener sets this.
    *
    * @generated from field: bool keeps_nulls = 15;
    */
