@@ -18,6 +18,8 @@ from typing import Any
 
 import structlog
 
+from raftmq.errors import RaftmqError
+
 _log = structlog.get_logger(__name__)
 
 
@@ -98,3 +100,13 @@ def fatal_loop_error(context: dict[str, Any]) -> BaseException | None:
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
     outermost = next((module for module in modules if module.startswith("raftmq.") and module != _SCHEDULER), "")
     return error if outermost.startswith(_NODE) and not outermost.startswith(_CONNECTIONS) else None
+
+
+def complete_future[T](future: asyncio.Future[T], answer: T | RaftmqError) -> None:
+    """Complete `future` with a result or an error, unless it is already done or cancelled."""
+    if future.done():
+        return
+    if isinstance(answer, RaftmqError):
+        future.set_exception(answer)
+    else:
+        future.set_result(answer)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raftmq.node.broker.dispatch.client_activity import ClientActivity
-from raftmq.node.broker.security.identity import address_of
+from raftmq.node.client_context import ClientActivity
 from raftmq.node.net.tcp_progress import progress_of
-from raftmq.node.net.tls_sniffing import original_peer, port_of
+from raftmq.node.net.tls_sniffing import address_of, original_peer, port_of
 
 
 class TransportActivity(ClientActivity):

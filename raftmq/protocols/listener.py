@@ -19,13 +19,12 @@ import structlog
 from raftmq.common.auth.principals import Caller
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.node_credentials import ListenerSecurity
-from raftmq.node.broker.dispatch.connection_table import ConnectionTable
-from raftmq.node.broker.security.identity import address_of
+from raftmq.node.client_context import ConnectionTable
 from raftmq.node.net.lazy_listener import LazyListener
 from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
-from raftmq.node.net.tls_sniffing import PlainTextClients, original_peer
+from raftmq.node.net.tls_sniffing import PlainTextClients, address_of, original_peer
 from raftmq.protocols.log_limiter import LogLimiter
 
 _log = structlog.get_logger(__name__)

@@ -20,16 +20,7 @@ A few operations have no broker method, and use the node's state directly. Each 
 from __future__ import annotations
 
 from raftmq.common import rpc_methods
-from raftmq.common.rpc import AnyMethod
-
-
-class PrivilegedMethods:
-    """The broker methods that a front end may call with the node's permissions, instead of the client's, for one
-    purpose."""
-
-    def __init__(self, *methods: AnyMethod) -> None:
-        self.methods = frozenset(methods)
-
+from raftmq.node.client_context import PrivilegedMethods
 
 AMQP_DURABLE_QUEUE = PrivilegedMethods(
     rpc_methods.PRODUCE,

@@ -53,11 +53,10 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.config import NodeConfig
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, RaftmqError
 from raftmq.internal.v1 import peer_pb2, storage_pb2
-from raftmq.node.background_tasks import BackgroundTasks
+from raftmq.node.background_tasks import BackgroundTasks, complete_future
 from raftmq.node.controller.cluster_bootstrap import PAUSE_S, ClusterIdentity, Identify, identify_peers
 from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNodeValue, StorageError, Store
 from raftmq.node.peer_rpc_registry import PeerMethod
-from raftmq.node.replica.local_replicas import complete_future
 
 _log = structlog.get_logger(__name__)
 

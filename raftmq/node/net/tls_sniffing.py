@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import cast
+from urllib.parse import unquote
 
 from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile
@@ -210,3 +211,9 @@ class _Upstream(_ProxySide):
     def connection_lost(self, error: Exception | None) -> None:
         _origins.pop(self._name, None)
         super().connection_lost(error)
+
+
+def address_of(peer: str) -> str:
+    """Return the address in a gRPC peer name, such as ``ipv4:10.0.0.1:5000`` or ``ipv6:%5B::1%5D:5000``."""
+    kind, _, rest = peer.partition(":")
+    return unquote(rest).rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else peer

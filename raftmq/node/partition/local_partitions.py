@@ -21,6 +21,7 @@ from raftmq.errors import (
     RaftmqError,
     StorageFull,
 )
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.io_interfaces import Clock, DiskSpaceLevel
 from raftmq.node.partition.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.partition.leader.backpressure import Backpressure, PartitionOf
@@ -28,7 +29,7 @@ from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.partition.log_maintenance import LogMaintenance, trim_proposal
 from raftmq.node.partition.partition_reader import OffsetBounds, PartitionReader
-from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS, LocalReplicas, complete_future
+from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS, LocalReplicas
 from raftmq.node.replica.log import Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS

@@ -23,12 +23,13 @@ from raftmq.errors import (
     NotReady,
     OffsetOutOfRange,
 )
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.partition.compaction.segment import first_offset_since, read_records
 from raftmq.node.partition.leader.append import Traffic
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.partition.lost_markers import with_abort_markers
-from raftmq.node.replica.local_replicas import LocalReplicas, complete_future
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.tiers.remote_log import RemoteLog, raise_no_tiered_storage

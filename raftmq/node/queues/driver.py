@@ -40,7 +40,7 @@ from raftmq.errors import (
     RaftmqError,
     with_outcome,
 )
-from raftmq.node.background_tasks import BackgroundTasks
+from raftmq.node.background_tasks import BackgroundTasks, complete_future
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.partition.clock_checkpoints import clock_checkpoint_proposal
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed, PartitionLeader
@@ -60,7 +60,7 @@ from raftmq.node.queues.record_cache import (
     compacted_gap_batch,
 )
 from raftmq.node.queues.settings import SettingsContext
-from raftmq.node.replica.local_replicas import LocalReplicas, complete_future, propose_command
+from raftmq.node.replica.local_replicas import LocalReplicas, propose_command
 from raftmq.node.replica.log import Extents, Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import WorkClass, current_flow

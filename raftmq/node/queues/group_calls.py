@@ -44,6 +44,7 @@ from raftmq.errors import (
     Unavailable,
     with_outcome,
 )
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.partition.leader.append import Ack
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed
 from raftmq.node.queues.acknowledgements import restore_original_statuses, statuses_of
@@ -62,7 +63,6 @@ from raftmq.node.queues.request_types import (
     TransactionalAckRequest,
     group_tokens_by_lease,
 )
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, Purpose, Reservation
 
 CATCH_UP_MS = 1_000

@@ -16,24 +16,14 @@ from raftmq.errors import (
     Outcome,
     Overloaded,
     PreconditionFailed,
-    RaftmqError,
 )
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 
 OVERLOAD_RETRY_MS = 50
-
-
-def complete_future[T](future: asyncio.Future[T], answer: T | RaftmqError) -> None:
-    """Complete `future` with a result or an error, unless it is already done or cancelled."""
-    if future.done():
-        return
-    if isinstance(answer, RaftmqError):
-        future.set_exception(answer)
-    else:
-        future.set_result(answer)
 
 
 def propose_command(replica: Replica, draft: Proposal, done: Callable[[object], None]) -> LogIndex:

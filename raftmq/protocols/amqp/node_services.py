@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from raftmq.core.metadata import incarnations
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
-from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.client_context import PeerMethods
 from raftmq.protocols.amqp.durable.auto_delete import AutoDeletion
 from raftmq.protocols.amqp.durable.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.queue_registry import Queues

@@ -31,8 +31,7 @@ from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
-from raftmq.node.controller.policy_rollout import names_per_batch
-from raftmq.node.monitoring.transient_queues import TransientSample
+from raftmq.node.client_context import TransientSample, names_per_batch
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.amqp.declarations import HOLDING_QUEUE, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.durable_queues import Topic

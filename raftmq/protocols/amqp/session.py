@@ -18,13 +18,12 @@ from raftmq.common.rpc import Method
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.node.broker.security.quotas import FETCH_BYTES
+from raftmq.node.client_context import FETCH_BYTES, ClientContext
 from raftmq.protocols.amqp.permissions import Permission, to_bind_private_queue
 from raftmq.protocols.amqp.queue_registry import is_generated_name
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sasl import PLAIN, parse_plain
 
 AMQPLAIN = "AMQPLAIN"
@@ -47,7 +46,7 @@ class AmqpSession(ClientContext):
     """
 
     def __init__(self, context: AmqpContext, host: str, caller: Caller, *, accepts_passwords: bool) -> None:
-        super().__init__(context.calls, context.call_counts, host, caller)
+        super().__init__(context.node, context.call_counts, host, caller)
         self._context = context
         self._accepts_passwords = accepts_passwords
         self._certificate_caller = caller
@@ -85,12 +84,12 @@ class AmqpSession(ClientContext):
     async def verify_password(self, password: bytes) -> None:
         """Check the user's password, and raise RaftmqError if it is wrong."""
         cluster = self._context.cluster
-        if self.calls.authorizer is None and not (self._accepts_passwords and cluster.image.users.version(self.login)):
+        if self.node.authorizer is None and not (self._accepts_passwords and cluster.image.users.version(self.login)):
             return
         await cluster.catch_up(CATCH_UP_MS)  # the user may just have been added through another node
         version = cluster.image.users.version(self.login)
         credential = base64.b64encode(b"%b:%b" % (self.login.encode(), password)).decode()
-        caller: Caller = await self.calls.authenticator.identify(
+        caller: Caller = await self.node.authenticator.identify(
             f"Basic {credential}", self.host, is_encrypted=self._accepts_passwords
         )
         self.caller = caller
@@ -119,7 +118,7 @@ class AmqpSession(ClientContext):
     @property
     def has_vhost_access(self) -> bool:
         """Whether the connection's virtual host exists, has not been recreated, and may be used by the user."""
-        authorizer = self.calls.authorizer
+        authorizer = self.node.authorizer
         image = self._context.cluster.image
         exists = (
             virtual_hosts.find(image, self.vhost.name) is not None
@@ -155,7 +154,7 @@ class AmqpSession(ClientContext):
 
         Such a user must not use up memory.
         """
-        authorizer = self.calls.authorizer
+        authorizer = self.node.authorizer
         if authorizer is not None and not any(
             authorizer.permissions.is_allowed_on_any(self.caller, *use, self.vhost) for use in _USES
         ):
@@ -194,10 +193,10 @@ class AmqpSession(ClientContext):
     def charge_delivery(self, size: int) -> float:
         """Charge a delivery to the client's quota, and return how many more bytes it allows now."""
         self.charge_response(rpc_methods.RECEIVE, size)
-        return self.calls.quotas.fetch_allowance(self.quota_principal)
+        return self.node.quotas.fetch_allowance(self.quota_principal)
 
     async def wait_for_delivery_quota(self) -> None:
-        await self.calls.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE, [FETCH_BYTES])
+        await self.node.quotas.wait_for_quota(self.quota_principal, rpc_methods.RECEIVE, [FETCH_BYTES])
 
 
 async def _raise(error: RaftmqError) -> None:

@@ -12,16 +12,16 @@ import structlog
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.node.background_tasks import BackgroundTasks
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.io_interfaces import Forward
+from raftmq.node.client_context import (
+    ClientContext,
+    Forward,
+    NodeAccess,
+    PrivilegedMethods,
+)
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, current_flow
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.log_limiter import LogLimiter
-from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 _log = structlog.get_logger(__name__)
 
@@ -43,19 +43,17 @@ class AmqpContext:
     def __init__(
         self,
         config: ClusterConfig,
-        view: MetadataView,
-        calls: CallDispatcher,
+        node: NodeAccess,
         counts: CallCounts,
         forward: Forward,
         is_reachable: Callable[[NodeId], Awaitable[bool]],
     ) -> None:
         self.limits = config.limits
         self.consumer_timeout_ms = config.timeouts.consumer_timeout_ms
-        self.view = view
-        self.cluster = view.controller
-        self.calls = calls
+        self.node = node
+        self.cluster = node.cluster
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.replicas)
+        self.leaders = node.new_leader_watch()
         self.forward = forward
         self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)
@@ -74,13 +72,13 @@ class AmqpContext:
     def with_node_permissions(self, grant: PrivilegedMethods) -> ClientContext:
         """Return a context that calls the broker with the node's permissions, for work that belongs to no single
         client."""
-        return ClientContext(self.calls, self.call_counts, leaders=self.leaders).with_node_permissions(grant)
+        return ClientContext(self.node, self.call_counts, leaders=self.leaders).with_node_permissions(grant)
 
     # -- tasks -------------------------------------------------------------------------------------------------------
 
     def flow(self) -> Flow:
         """Return the flow of the client whose request is being handled, or else that of the node's own work."""
-        return current_flow() or self.calls.scheduler.background
+        return current_flow() or self.node.scheduler.background
 
     def spawn[T](
         self,
@@ -101,7 +99,7 @@ class AmqpContext:
 
     def exceeded_transaction_limit(self, size: int) -> int:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
-        budget = self.calls.budget
+        budget = self.node.budget
         most = min(self.limits.produce_memory_bytes, budget.allowed_bytes // 2)
         return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 
@@ -109,7 +107,7 @@ class AmqpContext:
     def is_transient_memory_full(self) -> bool:
         """Whether this node's transient queues have reached their memory limit."""
         return self.bytes_in_memory >= self.limits.temporary_queue_bytes or (
-            self.bytes_in_memory > 0 and self.calls.budget.is_tight
+            self.bytes_in_memory > 0 and self.node.budget.is_tight
         )
 
     async def wait_for_queue_memory(self) -> None:

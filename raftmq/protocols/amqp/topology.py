@@ -31,8 +31,7 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from raftmq.node.broker.exchanges import binding_to_proto
-from raftmq.node.broker.queues.groups import settings_to_proto
+from raftmq.node.client_context import binding_to_proto, settings_to_proto
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp import declarations, permissions
 from raftmq.protocols.amqp.declarations import (
@@ -125,7 +124,7 @@ class Topology:
 
     def _topic_without_queue_group(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it lacks the queue group that its AMQP consumers need. A stream needs none."""
-        topic = None if self._cluster.queue_groups.find_group(key, GROUP) else self._cluster.image.topics.get(key)
+        topic = None if self._context.node.find_queue_group(key, GROUP) else self._cluster.image.topics.get(key)
         return None if topic is None or streams.is_stream(topic.settings) else topic
 
     def _undeclared_topic(self, key: str) -> TopicRecord | None:

@@ -51,7 +51,7 @@ def authorized_operations(session: KafkaSession, resource: Resource, name: str =
     """Return the operations that the client may perform on a resource. Nothing is written to the audit log."""
     if not requested:
         return NOT_REQUESTED
-    authorizer = session.calls.authorizer
+    authorizer = session.node.authorizer
     rights = (
         ALL_OPERATIONS
         if authorizer is None

@@ -20,7 +20,7 @@ import structlog
 
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.client_context import NodeAccess
 from raftmq.node.net.interceptor import CallCounts, drop_tracebacks
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, is_budget_exhausted, pause, switch_work_class
@@ -77,7 +77,7 @@ class KafkaServer(FrontEnd):
 
     def __init__(
         self,
-        calls: CallDispatcher,
+        node: NodeAccess,
         handlers: Mapping[ApiKey, Handler],
         *,
         max_request_bytes: int,
@@ -89,7 +89,7 @@ class KafkaServer(FrontEnd):
         self.connections: ConnectionRegistry[_Connection] = ConnectionRegistry("kafka", connections_max)
         self.request_handler = RequestHandler(handlers, check)
         self.budget = budget
-        self._calls = calls
+        self._node = node
         self._call_counts = counts
         self._max_request_bytes = max_request_bytes
         self._log_limiter = LogLimiter()
@@ -107,7 +107,7 @@ class KafkaServer(FrontEnd):
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = peer_of(writer.transport)
-        session = KafkaSession(self._calls, self._call_counts, peer.host, peer.caller)
+        session = KafkaSession(self._node, self._call_counts, peer.host, peer.caller)
         session.accepts_passwords = peer.accepts_passwords
         client_address.set(peer.host)  # for the audit log; the tasks of this connection inherit it
         connection = _Connection(self, session, reader, writer)
@@ -146,7 +146,7 @@ class _Connection:
         self.activity = session.activity = TransportActivity(
             "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
         )
-        self._flow = session.flow = Flow(session.calls.scheduler, session.quota_principal, self.activity.label)
+        self._flow = session.flow = Flow(session.node.scheduler, session.quota_principal, self.activity.label)
         arrival = Transfer(self.activity.received_bytes, self.abort)
         self._frame_reader = FrameReader(
             reader, server.budget, self._flow, lambda: server.request_bytes_max(session), arrival
@@ -209,7 +209,7 @@ class _Connection:
                 await self._queue_response(asyncio.create_task(reject_oversized_produce(request, reason)))
 
     async def _read_requests(self) -> None:
-        blocked_writes = self._session.calls.blocked_writes
+        blocked_writes = self._session.node.blocked_writes
         while (arrived := await self._frame_reader.next()) is not None:
             frame, memory = arrived
             if not self._unsent_response_count and frame.startswith(_FETCH):

@@ -125,7 +125,7 @@ class RequestHandler:
         if collect_wait_s() >= OVERLOADED_S and key in _THROTTLED:
             response = {**response, "throttle_time_ms": THROTTLE_MS}
         elif session.is_subject_to_quota and key in _THROTTLED:
-            wait_s = session.calls.quotas.wait_s(session.quota_principal, _THROTTLED[key])
+            wait_s = session.node.quotas.wait_s(session.quota_principal, _THROTTLED[key])
             response = {**response, "throttle_time_ms": int(1000 * min(wait_s, THROTTLE_MAX_S))}
         return _frame_response(api, version, correlation, response, repeated)
 

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING
 from raftmq.common.auth.authentication import Authenticator, LoginResult
 from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import NodeAccess
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
@@ -32,8 +31,8 @@ WAIT_MS = 10_000
 class SaslHandlers:
     """Handles SaslHandshake and SaslAuthenticate."""
 
-    def __init__(self, view: MetadataView, authenticator: Authenticator) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess, authenticator: Authenticator) -> None:
+        self._node = node
         self._authenticator = authenticator
 
     async def sasl_handshake(
@@ -87,8 +86,8 @@ class SaslHandlers:
 
         Raises NotReady if this node has just started and has not received them.
         """
-        await self._view.wait_until_replayed(CallContext.for_new_call(WAIT_MS, session.caller))
-        await self._view.controller.catch_up(CATCH_UP_MS)
+        await self._node.wait_until_replayed(WAIT_MS)
+        await self._node.cluster.catch_up(CATCH_UP_MS)
 
     async def _authenticate_password(self, message: bytes, session: KafkaSession) -> LoginResult:
         credential = b":".join(parse_plain(message))

@@ -9,11 +9,8 @@ from raftmq.common.aligned_timers import sleep_until_aligned
 from raftmq.common.ids import NodeId
 from raftmq.config import NodeConfig
 from raftmq.node.background_tasks import start_supervised
-from raftmq.node.broker import CallDispatcher
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.client_context import ClientContext, NodeAccess
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.admin.acl_admin import AclHandlers
 from raftmq.protocols.kafka.admin.cluster_admin import AdminHandlers
 from raftmq.protocols.kafka.admin.configs import ConfigHandlers
@@ -55,37 +52,36 @@ class KafkaHandlers:
     def __init__(
         self,
         config: NodeConfig,
-        view: MetadataView,
-        coordinator: Coordinator,
         address_of: Callable[[NodeId], Address | None],
         sasl: SaslHandlers,
-        node: ClientContext,
+        context: ClientContext,
     ) -> None:
-        store = ShareGroupStore(view, config.cluster.timeouts.share_record_lock_ms)
-        lookups = OffsetLookups(view)
+        node = context.node
+        store = ShareGroupStore(node, config.cluster.timeouts.share_record_lock_ms)
+        lookups = OffsetLookups(node)
         topics = TopicHandlers(address_of, default_policy(config.cluster), creates=config.cluster.kafka_create_topics)
         admin = AdminHandlers(config, address_of)
         configs = ConfigHandlers(config, address_of, store)
-        coordinators = GroupCoordinators(view, coordinator)
+        coordinators = GroupCoordinators(node)
         transactions = TransactionHandlers()
-        transaction_tools = TransactionAdminHandlers(view)
+        transaction_tools = TransactionAdminHandlers(node)
         self._groups = groups = ClassicGroupHandlers(coordinators)
         self._heartbeat_handler = members = ConsumerHeartbeatHandler(coordinators, groups)
-        self._share_members = share_members = ShareMemberHandlers(view, coordinators, groups, store)
+        self._share_members = share_members = ShareMemberHandlers(node, coordinators, groups, store)
         retention_ms = config.cluster.timeouts.offsets_retention_ms
-        self._share_expiry = ShareGroupExpiry(share_members, store, node, retention_ms)
-        self.share_sessions = ShareSessions(view.replicas, node.calls.budget)
-        share_fetches = ShareFetchHandlers(view, self.share_sessions)
-        share_admin = ShareAdminHandlers(view, share_members, store)
+        self._share_expiry = ShareGroupExpiry(share_members, store, context, retention_ms)
+        self.share_sessions = ShareSessions(node.leadership, node.budget)
+        share_fetches = ShareFetchHandlers(node, self.share_sessions)
+        share_admin = ShareAdminHandlers(node, share_members, store)
         offsets = OffsetHandlers(coordinators, groups)
         tools = GroupAdminHandlers(coordinators, groups, members, share_admin)
-        acls = AclHandlers(view)
-        quotas = QuotaHandlers(view)
-        users = ScramHandlers(view)
-        moves = ReassignmentHandlers(view)
+        acls = AclHandlers(node)
+        quotas = QuotaHandlers(node)
+        users = ScramHandlers(node)
+        moves = ReassignmentHandlers(node)
         self.table: Mapping[ApiKey, Handler] = {
-            ApiKey.PRODUCE: ProduceHandler(view).produce,
-            ApiKey.FETCH: FetchHandler(view).fetch,
+            ApiKey.PRODUCE: ProduceHandler(node).produce,
+            ApiKey.FETCH: FetchHandler(node).fetch,
             ApiKey.LIST_OFFSETS: lookups.list_offsets,
             ApiKey.OFFSET_FOR_LEADER_EPOCH: lookups.offset_for_leader_epoch,
             ApiKey.INIT_PRODUCER_ID: transactions.init_producer_id,
@@ -118,7 +114,7 @@ class KafkaHandlers:
             ApiKey.ALTER_USER_SCRAM_CREDENTIALS: users.alter_user_scram_credentials,
             ApiKey.ALTER_PARTITION_REASSIGNMENTS: moves.alter_partition_reassignments,
             ApiKey.LIST_PARTITION_REASSIGNMENTS: moves.list_partition_reassignments,
-            ApiKey.FIND_COORDINATOR: FindCoordinatorHandler(view, address_of).find_coordinator,
+            ApiKey.FIND_COORDINATOR: FindCoordinatorHandler(node, address_of).find_coordinator,
             ApiKey.JOIN_GROUP: groups.join_group,
             ApiKey.SYNC_GROUP: groups.sync_group,
             ApiKey.HEARTBEAT: groups.heartbeat,
@@ -163,23 +159,21 @@ class KafkaFrontEnd(KafkaServer):
     def __init__(
         self,
         config: NodeConfig,
-        view: MetadataView,
-        calls: CallDispatcher,
+        node: NodeAccess,
         counts: CallCounts,
         *,
-        coordinator: Coordinator,
         address_of: Callable[[NodeId], Address | None],
         connections_max: int,
     ) -> None:
-        sasl = SaslHandlers(view, calls.authenticator)
-        self._handlers = KafkaHandlers(config, view, coordinator, address_of, sasl, ClientContext(calls, counts))
+        sasl = SaslHandlers(node, node.authenticator)
+        self._handlers = KafkaHandlers(config, address_of, sasl, ClientContext(node, counts))
         self._group_maintenance_task: asyncio.Task[None] | None = None
         super().__init__(
-            calls,
+            node,
             self._handlers.table,
             max_request_bytes=config.cluster.limits.kafka_request_bytes,
             connections_max=connections_max,
-            budget=calls.budget,
+            budget=node.budget,
             counts=counts,
             check=sasl.check,
         )

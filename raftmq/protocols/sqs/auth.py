@@ -45,7 +45,7 @@ class RequestAuthenticator:
     afterwards."""
 
     def __init__(self, context: SqsContext) -> None:
-        self._calls = context.calls
+        self._node = context.node
         self._cluster = context.cluster
         self._signing_keys = SigningKeys()
         self._catch_up_lock = asyncio.Lock()
@@ -60,14 +60,14 @@ class RequestAuthenticator:
         Return None if the connection identifies the client.
         """
         signed = None
-        if self._calls.authorizer is not None:
+        if self._node.authorizer is not None:
             if (signed := _parse_signature(request)) is not None:
                 await self._require_access_key(signed.claim.key_id, connection.host)
         elif keys := self._cluster.image.users.keys:
             with suppress(SqsError):
                 signed = _parse_signature(request)
             signed = signed if signed is not None and signed.claim.key_id in keys else None
-        if signed is None and not self._calls.is_admitted(connection.certified):
+        if signed is None and not self._node.is_admitted(connection.certified):
             problem = "Authentication is required. Sign the request with an access key from 'raftmq user add-key'."
             raise SqsError("MissingAuthenticationToken", problem, 403)
         return signed
@@ -82,7 +82,7 @@ class RequestAuthenticator:
             if not cluster.was_current():  # the key may have been revoked without this node knowing
                 raise NotReady("this node has not yet received the current access keys from the controller")
         if key_id not in cluster.image.users.keys:
-            self._calls.authenticator.note_failure("", address)
+            self._node.authenticator.note_failure("", address)
             raise _unknown_access_key_error()
 
     async def caller(self, signed: SignedRequest | None, connection: SqsConnection, body: bytes) -> Caller:
@@ -96,7 +96,7 @@ class RequestAuthenticator:
             )
 
         try:
-            return await self._calls.authenticator.authenticate_access_key(
+            return await self._node.authenticator.authenticate_access_key(
                 signed.claim.key_id, connection.host, is_signed_by
             )
         except UnknownKey:

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded
+from raftmq.node.client_context import THROTTLED_PER_S, reject_if_overloaded
 from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.scheduling.scheduler import WorkClass, switch_work_class
 from raftmq.protocols.listener import ConnectionRegistry

@@ -15,7 +15,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftmq.common.auth.principals import ANONYMOUS
-from raftmq.node.broker.security.quotas import client_name_for_host
+from raftmq.node.client_context import client_name_for_host
 from raftmq.node.scheduling.client_timeout import ClientTimeout
 from raftmq.node.scheduling.memory_budget import COPIES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
@@ -71,9 +71,9 @@ class SqsConnection(web.RequestHandler):
         self.host, self.certified = peer.host, peer.caller
         self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
         self.flow = Flow(
-            self._context.calls.scheduler, peer.caller.name or client_name_for_host(peer.host), self.activity.label
+            self._context.node.scheduler, peer.caller.name or client_name_for_host(peer.host), self.activity.label
         )
-        self._request_memory = Reservation(self._context.calls.budget, Purpose.PUBLISHES, self.flow)
+        self._request_memory = Reservation(self._context.node.budget, Purpose.PUBLISHES, self.flow)
         if self._registry.admit(self, peer.host):
             self._registry.mark_idle(self)
 
@@ -137,7 +137,7 @@ class SqsConnection(web.RequestHandler):
         """Send a large response. It is charged to the memory budget until the client has read it, within `BODY_S`."""
         size = response.content_length or 0
         try:
-            with Reservation(self._context.calls.budget, Purpose.RESPONSES, self.flow) as memory:
+            with Reservation(self._context.node.budget, Purpose.RESPONSES, self.flow) as memory:
                 memory.resize(size)
                 memory.transfer = Transfer(self.activity.sent_bytes, self.abort)
                 async with ClientTimeout(BODY_S, self.flow):

@@ -32,8 +32,8 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import PermissionDenied, RaftmqError
+from raftmq.node.client_context import CALL_MS
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import GROUP, Queue, find_queue, name_in_arn
 from raftmq.protocols.sqs.errors import SHOWN, SqsError, invalid_parameter_error, to_sqs_error
@@ -84,14 +84,14 @@ async def start_message_move_task(session: SqsSession, params: Json) -> Json:
     move = Move(
         id=record_mapping.new_id(),
         status="RUNNING",
-        started_ms=session.context.view.local_partitions.wall_ms(),
+        started_ms=session.node.wall_ms(),
         until=tuple(bounds.high_watermark for bounds in sorted(ends.partitions, key=lambda bounds: bounds.partition)),
         destination=destination,
         per_s=per_s,
         to_move=count_visible(counts),
         acked_before=_total_acked(counts),
     )
-    if session.calls.authorizer is not None:
+    if session.node.authorizer is not None:
         await session.context.cluster.ensure_secret(CALL_MS)
         move = move.model_copy(update={"user": session.caller.name})
         move = move.model_copy(update={"seal": _sign_move_task(session.context.cluster.image, source, move)})
@@ -234,7 +234,7 @@ class MoveTaskRunner:
             return None
         return (
             (source, source.label.running_move)
-            if self._context.view.replicas.leads(source.topic.partitions[0].group)
+            if self._context.node.leadership.leads(source.topic.partitions[0].group)
             else None
         )
 
@@ -288,7 +288,7 @@ class _MoveExecution:
 
     def _owner_session(self, source: Queue, move: Move) -> SqsSession:
         """Return a session of the user who started the task."""
-        if self._context.calls.authorizer is None:
+        if self._context.node.authorizer is None:
             return SqsSession(self._context).with_node_permissions(privileged_calls.SQS_MOVE_WITHOUT_ACLS)
         image = self._context.cluster.image
         if not image.users.secret or not hmac.compare_digest(

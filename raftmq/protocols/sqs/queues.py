@@ -12,8 +12,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import AlreadyExists, NotReady, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
-from raftmq.node.broker.queues.admin import REDRIVE_MAX
-from raftmq.node.broker.queues.groups import settings_to_proto
+from raftmq.node.client_context import REDRIVE_MAX, settings_to_proto
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.sqs import attributes, request_parameters
 from raftmq.protocols.sqs.attributes import COUNTS, FIFO_SUFFIX, GROUP, OF_GROUP, Queue, find_queue
@@ -32,7 +31,7 @@ PAGE_MAX = 1_000
 
 
 def _now_s(session: SqsSession) -> int:
-    return session.context.view.local_partitions.wall_ms() // 1000
+    return session.node.wall_ms() // 1000
 
 
 # -- creating and deleting ---------------------------------------------------------------------------------------------
@@ -254,7 +253,7 @@ def dead_letter_sources(session: SqsSession, queue: Queue) -> list[str]:
 def _describable_queues(session: SqsSession) -> list[tuple[str, QueueSettings]]:
     """Return the queues that the caller may describe."""
     image = session.context.cluster.image
-    sees = session.calls.visibility_filter(session.caller)
+    sees = session.sees
     settings = {group.topic_id: group.own_settings for group in image.queue_groups.values() if group.name == GROUP}
     return [
         (name, settings[topic.topic_id])

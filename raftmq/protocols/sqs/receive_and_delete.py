@@ -16,8 +16,12 @@ from typing import Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
-from raftmq.node.broker.queues.receive import BYTES_MAX, partition_of_token, release_undelivered_messages
-from raftmq.protocols.client_context import CALL_MS, RETRY_PAUSE_S
+from raftmq.node.client_context import (
+    BYTES_MAX,
+    CALL_MS,
+    RETRY_PAUSE_S,
+    partition_of_token,
+)
 from raftmq.protocols.sqs import record_mapping, request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, visibility_to_lease_ms
 from raftmq.protocols.sqs.errors import (
@@ -71,7 +75,7 @@ async def receive_message(session: SqsSession, params: Json) -> Json:
         return {}
     # The client's disconnect can arrive together with the messages, before aiohttp has cancelled this handler.
     if not attempt and session.activity is not None and session.activity.is_closing():
-        release_undelivered_messages(session.context.calls, request, received)
+        session.node.release_undelivered_messages(request, received)
         return {}
     if not visibility_s:
         with suppress(RaftmqError):  # on failure, they reappear when the shortest lease expires
@@ -111,8 +115,8 @@ def _release_messages(context: SqsContext, queue: Queue, request: queue_pb2.Rece
 
     The leader normally does this, unless its response was already on the way from another node.
     """
-    if not context.view.replicas.leads(queue.topic.partitions[0].group):
-        release_undelivered_messages(context.calls, request, None)
+    if not context.node.leadership.leads(queue.topic.partitions[0].group):
+        context.node.release_undelivered_messages(request, None)
 
 
 async def _receive(
@@ -192,7 +196,7 @@ class MessageFormatter:
 
     def _system_attributes(self, message: queue_pb2.QueueMessage, headers: dict[str, bytes]) -> dict[str, str]:
         source = record_mapping.decode_sqs_text(headers.get(record_mapping.SOURCE))
-        first_ms = message.first_delivery_time_ms or self._session.context.view.local_partitions.wall_ms()
+        first_ms = message.first_delivery_time_ms or self._session.node.wall_ms()
         attributes = {
             "SenderId": record_mapping.decode_sqs_text(headers.get(record_mapping.SENDER)) or ACCOUNT,
             "SentTimestamp": str(message.record.source_append_time_ms or message.append_time_ms),

@@ -145,7 +145,7 @@ def parse_outgoing_message(
         record.headers.add(name=record_mapping.ID, value=message_id.encode())
     session.seals.add(SQS_SEAL, record)
     if delay_ms := _own_delay_ms(queue, delay_s):
-        record.deliver_at_ms = session.context.view.local_partitions.wall_ms() + delay_ms
+        record.deliver_at_ms = session.node.wall_ms() + delay_ms
     return message
 
 

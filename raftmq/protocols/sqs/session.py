@@ -15,8 +15,7 @@ from raftmq.common.ids import GroupId
 from raftmq.common.rpc import Method
 from raftmq.core.records.header_signatures import HeaderSigner
 from raftmq.errors import NotReady, UnexpectedVersion
-from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.protocols.client_context import ClientContext
+from raftmq.node.client_context import CallContext, ClientContext
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, Queue, find_queue, name_in_url
 from raftmq.protocols.sqs.errors import no_such_queue_error
@@ -47,7 +46,7 @@ class SqsSession(ClientContext):
         region: str = REGION,
         trace: str = "",
     ) -> None:
-        super().__init__(context.calls, context.call_counts, host, caller, context.leaders)
+        super().__init__(context.node, context.call_counts, host, caller, context.leaders)
         self.context = context
         self.address = address
         self.region = region
@@ -62,7 +61,7 @@ class SqsSession(ClientContext):
 
     def is_record_from_backup(self, append_time_ms: int) -> bool:
         """Return whether a record with this append time comes from a backup from which the cluster was restored."""
-        return append_time_ms < self.context.view.replicas.restored_ms
+        return append_time_ms < self.node.restored_ms
 
     def url(self, queue: str) -> str:
         return f"{self.address}/{ACCOUNT}/{queue}"
@@ -87,7 +86,7 @@ class SqsSession(ClientContext):
         """Make one attempt at a broker call. A call to a remote partition leader is watched for a leader change, but a
         call to this node is not.
         """
-        is_local = group is not None and self.context.view.replicas.leads(group)
+        is_local = group is not None and self.node.leadership.leads(group)
         return super()._attempt(method, request, context, None if is_local else group, on_routed)
 
     # -- queues ------------------------------------------------------------------------------------------------------

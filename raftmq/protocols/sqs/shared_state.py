@@ -6,9 +6,7 @@ import asyncio
 from collections import Counter
 
 from raftmq.config import ClusterConfig
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import NodeAccess
 from raftmq.node.net.interceptor import CallCounts
 
 EVENTS = ("sent", "duplicate", "received", "deleted", "deleted_too_late", "moved")
@@ -18,13 +16,12 @@ EVENTS = ("sent", "duplicate", "received", "deleted", "deleted_too_late", "moved
 class SqsContext:
     """The shared state of the SQS front end on one node."""
 
-    def __init__(self, config: ClusterConfig, view: MetadataView, calls: CallDispatcher, counts: CallCounts) -> None:
+    def __init__(self, config: ClusterConfig, node: NodeAccess, counts: CallCounts) -> None:
         self.config = config
-        self.view = view
-        self.cluster = view.controller
-        self.calls = calls
+        self.node = node
+        self.cluster = node.cluster
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.replicas)
+        self.leaders = node.new_leader_watch()
         self.polls: set[asyncio.Timeout] = set()
         self.is_closing = False
         self.requests: Counter[tuple[str, str]] = Counter({("SendMessage", "OK"): 0, ("ReceiveMessage", "OK"): 0})

@@ -17,9 +17,10 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.dispatch.overload import work_class_of
+from raftmq.node.client_context import ClientContext
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
-from raftmq.protocols.client_context import ClientContext
+from raftmq.node.wiring import NodeCore
 from raftmq.server.observe.authentication import authenticate_request
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames
@@ -59,13 +60,16 @@ class Gateway:
         """Return the dispatcher that executes broker calls on this node, or raise NotReady while the node is
         starting.
         """
+        return self._serving_node().dispatcher
+
+    def _serving_node(self) -> NodeCore:
         if self._node_parts.node_core is None or not self._node_parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
-        return self._node_parts.node_core.dispatcher
+        return self._node_parts.node_core
 
     def client(self, request: web.Request, caller: Caller) -> ClientContext:
         """Return the context for calling the broker's methods on behalf of `caller`, the sender of the HTTP request."""
-        return ClientContext(self.calls(), self._node_parts.counts, request.remote or "", caller)
+        return ClientContext(self._serving_node().access, self._node_parts.counts, request.remote or "", caller)
 
     def with_request_checks(self, page: Respond) -> Respond:
         """Wrap `page` to reject cross-site requests, and to return errors as JSON with code, reason, message and
@@ -99,7 +103,7 @@ class Gateway:
         return await flow.run(self._call_rpc_method(request, client, entry.method), work_class_of(entry.method))
 
     async def _call_rpc_method(self, request: web.Request, client: ClientContext, method: AnyMethod) -> web.Response:
-        budget = client.calls.budget
+        budget = client.node.budget
         budget.check(request.content_length or 0)
         with Reservation(budget, Purpose.REQUESTS) as memory:
 

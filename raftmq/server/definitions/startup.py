@@ -13,11 +13,11 @@ from raftmq.core.metadata.feature_gates import APPLIED_DEFINITIONS
 from raftmq.definitions.apply import ResourceState, Result, apply_resources
 from raftmq.definitions.resources import Resource, identity_digest
 from raftmq.errors import RaftmqError
+from raftmq.node.client_context import ClientContext
 from raftmq.node.controller.applied_definitions import remember_definitions
 from raftmq.node.controller.controller import Controller
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
-from raftmq.protocols.client_context import ClientContext
 
 PAUSE_FIRST_S = 0.25
 PAUSE_MAX_S = 60.0
@@ -34,7 +34,7 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
     The node first catches up with the controller. With older metadata it could miss a queue group, and replace the
     settings that an operator has given it.
     """
-    context = ClientContext(node_core.dispatcher, counts, caller=NODE)
+    context = ClientContext(node_core.access, counts, caller=NODE)
     context.has_quota = False
     controller = node_core.controller
     unrecorded: list[str] = []

@@ -11,9 +11,9 @@ from raftmq.common.virtual_hosts import VirtualHost, local_name, prefix_of
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import NotFound
+from raftmq.node.client_context import ClientContext
 from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.node.wiring import NodeCore
-from raftmq.protocols.client_context import ClientContext
 from raftmq.server.observe.node_components import NodeParts
 
 Row = dict[str, Any]

@@ -20,8 +20,8 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
 from raftmq.node.broker.security.quotas import client_name_for_host
+from raftmq.node.client_context import ClientContext
 from raftmq.node.scheduling.scheduler import Flow
-from raftmq.protocols.client_context import ClientContext
 from raftmq.server.console.gateway import JSON, STATUS
 from raftmq.server.management import connections, health, queues, status, topology, users
 from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, require_one
@@ -233,7 +233,7 @@ class ManagementApi:
         if core is None or not parts.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
         client = ClientContext(
-            core.dispatcher, parts.counts, request.remote or "", await authenticate_request(request, parts)
+            core.access, parts.counts, request.remote or "", await authenticate_request(request, parts)
         )
         usable = await client.call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
         vhosts = {vhost.prefix: VirtualHost(vhost.name) for vhost in usable.virtual_hosts}

@@ -24,6 +24,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
+from raftmq.node.client_context import NodeAccess
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Store
@@ -83,6 +84,10 @@ class Node:
     view: MetadataView
     hops: list[tuple[int, str, bytes]] = field(default_factory=list)
     """Calls that this node handed on: to whom, method, request."""
+
+    @property
+    def access(self) -> NodeAccess:
+        return NodeAccess(self.view, self.calls, self.coordinator)
 
     def __post_init__(self) -> None:
         self.broker: broker_pb2_grpc.BrokerAsyncStub = broker_pb2_grpc.BrokerStub(self.channel)

@@ -10,7 +10,6 @@ import pytest
 
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import KeyRequired
-from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.produce.produce_handlers import ProduceHandler
 from raftmq.protocols.kafka.session import KafkaSession
@@ -18,7 +17,7 @@ from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import ORDERS, Node, rejection, running
-from tests.node.broker.fakes import FakeQueues, image_of
+from tests.node.broker.fakes import image_of
 from tests.support.kafka.batches import batch_of
 
 KEYED = types_pb2.Record(key=b"k", value=b"v")
@@ -76,12 +75,12 @@ async def test_topics_with_the_delete_or_compact_delete_cleanup_policy_accept_ke
 @pytest.mark.parametrize("count", [2, 100])
 async def test_kafka_produce_error_gives_the_index_of_the_keyless_record(node: Node, count: int) -> None:
     """A small batch is unpacked into records, and a large one stays a batch."""
-    handlers = ProduceHandler(MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues()))
+    handlers = ProduceHandler(node.access)
     records = [*((b"k", b"v", []) for _ in range(count - 1)), (None, b"v", [])]
     partition = SimpleNamespace(index=0, records=batch_of(records=records))
     data = [SimpleNamespace(name="orders", partition_data=[partition])]
     request = SimpleNamespace(topic_data=data, transactional_id=None, acks=-1, timeout_ms=1_000)
-    response = await handlers.produce(request, 9, KafkaSession(node.calls, CallCounts(), "host"))
+    response = await handlers.produce(request, 9, KafkaSession(node.access, CallCounts(), "host"))
     assert response is not None
     [answer] = response["responses"][0]["partition_responses"]
     assert answer["error_code"] == ErrorCode.INVALID_RECORD

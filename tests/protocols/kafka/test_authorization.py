@@ -13,11 +13,10 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import Caller
 from raftmq.config import parse
-from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.server import KafkaHandlers
@@ -28,7 +27,7 @@ from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node, running
-from tests.node.broker.fakes import FakeQueues, image_of, topic_record
+from tests.node.broker.fakes import image_of, topic_record
 from tests.support.broker.group_service import lead
 from tests.support.kafka.admin import CLUSTER
 
@@ -83,16 +82,13 @@ def _handlers(node: Node, data: Path) -> KafkaHandlers:
     lead(node)
     node.cluster.image = image_of(topic_record("orders", [1, 2, 3]), topic_record(THERE, [4], topic_id=2))
     node.calls.set_admission_policy(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
-    view = MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues())
     logins = cast(SaslHandlers, SimpleNamespace(sasl_handshake=None, sasl_authenticate=None))
     config = parse(CLUSTER.replace("DATA", str(data))).node(1)
-    return KafkaHandlers(
-        config, view, node.coordinator, lambda number: ("host", number), logins, ClientContext(node.calls, CallCounts())
-    )
+    return KafkaHandlers(config, lambda number: ("host", number), logins, ClientContext(node.access, CallCounts()))
 
 
 def _session(node: Node, user: str) -> KafkaSession:
-    return KafkaSession(node.calls, CallCounts(), "10.0.0.1", Caller.user(user), "client")
+    return KafkaSession(node.access, CallCounts(), "10.0.0.1", Caller.user(user), "client")
 
 
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: key.name)

@@ -54,7 +54,7 @@ async def listening(
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Yield a connection to a Kafka listener of `node`."""
     server = KafkaServer(
-        node.calls,
+        node.access,
         handlers,
         max_request_bytes=16 * MIB,
         connections_max=1,
@@ -224,7 +224,7 @@ async def test_large_response_is_emptied_when_its_memory_is_released(monkeypatch
 async def test_shutdown_with_an_open_kafka_connection_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
     async with running(1) as (node,):
         server = KafkaServer(
-            node.calls,
+            node.access,
             {},
             max_request_bytes=MIB,
             connections_max=1,

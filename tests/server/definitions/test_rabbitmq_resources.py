@@ -18,8 +18,8 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.definitions.apply import apply_resources
 from raftmq.definitions.inventory import Call
 from raftmq.errors import Unavailable
+from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.client_context import ClientContext
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
 from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, permission, policy, queue, user
@@ -37,7 +37,7 @@ def cluster() -> Iterator[FrontEndCluster]:
 def broker(cluster: FrontEndCluster) -> Call:
     """Return a function that calls the controller leader with a node's permissions."""
     core = next(one for one in cluster.sim.node_cores if one.controller.controller()[0] == one.controller.node_id)
-    return partial(ClientContext(core.dispatcher, CallCounts(), caller=NODE).call, retry=True)
+    return partial(ClientContext(core.access, CallCounts(), caller=NODE).call, retry=True)
 
 
 def on_leader(cluster: FrontEndCluster, work: Any) -> Any:

@@ -9,9 +9,9 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
+from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.wiring import NodeCore
-from raftmq.protocols.client_context import ClientContext
 from raftmq.server.management import health
 from raftmq.server.management.cluster_view import ApiError
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
@@ -39,7 +39,7 @@ def test_quorum_critical_check_fails_if_stopping_the_host_loses_metadata_or_queu
 
     async def create_topic() -> None:
         request = admin_pb2.CreateTopicRequest(name="jobs", partitions=1, assignments=[{"node_ids": [1001, 1002, 3]}])
-        await ClientContext(core_of(1).dispatcher, CallCounts(), caller=NODE).call(rpc_methods.CREATE_TOPIC, request)
+        await ClientContext(core_of(1).access, CallCounts(), caller=NODE).call(rpc_methods.CREATE_TOPIC, request)
         await asyncio.sleep(1)  # virtual time
 
     try:

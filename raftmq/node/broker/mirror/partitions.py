@@ -8,12 +8,12 @@ from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.partition import commands
 from raftmq.errors import NoLeader, NotReady
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.mirror import MirrorLeader
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.log import Proposal
 
 LIMIT_MS = 30_000

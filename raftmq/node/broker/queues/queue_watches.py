@@ -8,11 +8,11 @@ from functools import partial
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.broker.dispatch.routing import Forwarder
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WATCH_MS, PartitionWatches
 from raftmq.node.peer_rpc_registry import PeerMethod
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.v1 import queue_pb2
 
 WATCH_QUEUE = PeerMethod("raftmq.queues/Watch", queue_pb2.ReceiveRequest, queue_pb2.ReceiveResponse)

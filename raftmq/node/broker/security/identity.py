@@ -6,7 +6,6 @@ The ``authorization`` metadata takes precedence over the client certificate. Wit
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from urllib.parse import unquote
 
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.authentication import Authenticator
@@ -17,7 +16,7 @@ from raftmq.errors import Unauthenticated
 from raftmq.node.broker.security.quotas import quota_client_name
 from raftmq.node.net.interceptor import Context
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
-from raftmq.node.net.tls_sniffing import original_peer
+from raftmq.node.net.tls_sniffing import address_of, original_peer
 
 _OWN = f"Bearer {PREFIX}"
 
@@ -111,9 +110,3 @@ class Identification:
         is_encrypted = context.auth_context().get("transport_security_type") == [b"ssl"]
         if not self._listener_profile.accepts_passwords(is_encrypted=is_encrypted):
             raise Unauthenticated("a password is accepted over TLS only")
-
-
-def address_of(peer: str) -> str:
-    """Return the address in a gRPC peer name, such as ``ipv4:10.0.0.1:5000`` or ``ipv6:%5B::1%5D:5000``."""
-    kind, _, rest = peer.partition(":")
-    return unquote(rest).rpartition(":")[0].strip("[]") if kind in ("ipv4", "ipv6") else peer

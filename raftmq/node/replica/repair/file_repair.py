@@ -24,8 +24,8 @@ from raftmq.core.records.lost_entries import MissingRun, RecoveryProspect, recov
 from raftmq.core.records.placeholders import placeholder
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import DataLoss, NotReady, RaftmqError
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.io_interfaces import DiskSpaceLevel, LogAnchor, StorageExhausted, StorageStalled
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.repair.copies import EntryCopyExchange, Search, placeholder_term
 from raftmq.node.replica.repair.damage import DamagedFile

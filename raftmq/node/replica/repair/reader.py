@@ -9,8 +9,8 @@ from functools import partial
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, NotReady, RaftmqError
+from raftmq.node.background_tasks import complete_future
 from raftmq.node.io_interfaces import BatchRow, SegmentDamaged, StorageError, Store
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica

@@ -106,7 +106,7 @@ class ChannelSubscriber:
         self._node = channel.connection.node
         self._vhost = channel.connection.session.vhost
         self._message_counts = self._node.context.messages
-        self.quotas = self._node.context.calls.quotas
+        self.quotas = self._node.context.node.quotas
         self.prefetch = 0
         """The prefetch limit of each new consumer, or 0 for no limit."""
         self.limit = UNACKNOWLEDGED_MAX
@@ -197,7 +197,7 @@ class ChannelSubscriber:
         message. Return the function that starts its deliveries.
         """
         name = describe_resource("stream", request.name, self._vhost)
-        now_ms = self._node.context.view.local_partitions.wall_ms()
+        now_ms = self._node.context.node.wall_ms()
         subscription = stream_arguments.parse_subscription(request.arguments, name, now_ms)
         if not self.prefetch:
             raise precondition_failed(f"consumer prefetch count is not set for {name}")
@@ -271,7 +271,7 @@ class ChannelSubscriber:
     async def get(self, request: request_types.BasicGet) -> None:
         queue = await self._find_readable_queue(request.name)
         await self.wait_for_dead_letters(queue)
-        if self._node.context.calls.quotas.active:
+        if self._node.context.node.quotas.active:
             await self.connection.session.wait_for_delivery_quota()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
             raise precondition_failed(f"a channel can have at most {UNACKNOWLEDGED_MAX} unacknowledged messages")

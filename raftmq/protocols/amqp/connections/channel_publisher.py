@@ -102,7 +102,7 @@ class ChannelPublisher:
         if size > LARGE_BYTES:
             self._check_large_message(size)
         size += len(written) + MESSAGE_BYTES
-        if size > LARGE_BYTES or self._context.full_outboxes or self._context.calls.quotas.active:
+        if size > LARGE_BYTES or self._context.full_outboxes or self._context.node.quotas.active:
             self._hold_back(size)
         if self.held is not None:
             self._memory.admit_to_transaction(size)
@@ -112,7 +112,7 @@ class ChannelPublisher:
 
     def _hold_back(self, size: int) -> None:
         """Charge a message to the client's quota, and stop the connection if the body should stay in the socket."""
-        quotas, client = self._context.calls.quotas, self._connection.session.quota_principal
+        quotas, client = self._context.node.quotas, self._connection.session.quota_principal
         quota_wait = None
         if quotas.active:
             if debt_s := quotas.wait_s(client, rpc_methods.PRODUCE):

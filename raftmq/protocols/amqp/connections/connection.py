@@ -413,7 +413,7 @@ class AmqpConnection(BaseConnection):
 
     def write_message(self, frames: bytes, count: int = 1) -> None:
         self.write(frames)
-        if not self.context.calls.quotas.active:
+        if not self.context.node.quotas.active:
             return
         allowance = self.session.charge_delivery(len(frames))
         self.quota_credit = 1 + int(min(max(0, allowance) * count / len(frames), UNACKNOWLEDGED_MAX))

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Any
 
-from raftmq.node.broker.dispatch.client_activity import ClientActivity
+from raftmq.node.client_context import ClientActivity
 from raftmq.protocols.amqp.connections.flow_control import FlowControl
 from raftmq.protocols.amqp.node_services import AmqpNode
 from raftmq.protocols.amqp.session import AmqpSession

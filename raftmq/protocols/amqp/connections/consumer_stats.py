@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
-from raftmq.node.broker.dispatch.client_activity import ChannelState, ConsumerState
+from raftmq.node.client_context import ChannelState, ConsumerState
 from raftmq.protocols.amqp.connections.channel import Channel
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber, Consumer
 from raftmq.protocols.amqp.declarations import GROUP

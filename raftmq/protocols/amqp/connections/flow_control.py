@@ -45,9 +45,9 @@ class FlowControl(asyncio.Protocol):
         self._write_buffer: list[bytes] = []
         self._write_buffer_bytes = 0
         self._is_congested = False
-        self.flow = Flow(context.calls.scheduler, "", "amqp")
+        self.flow = Flow(context.node.scheduler, "", "amqp")
         self.memory = PublishMemory(context, self.flow, self._on_memory_wait_changed)
-        self._unsent_memory = Reservation(context.calls.budget, Purpose.RESPONSES, self.flow)
+        self._unsent_memory = Reservation(context.node.budget, Purpose.RESPONSES, self.flow)
         self._is_inbound_window_full = False
         self._is_parsing_behind = False
         """Whether much input waits for its turn to be parsed."""

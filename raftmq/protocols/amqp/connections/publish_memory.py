@@ -58,7 +58,7 @@ class PublishMemory:
         self._admitted_transaction_bytes = 0
         """What a transaction has reserved while its first large message arrives, so that others see it at once."""
         self._context = context
-        self._budget = context.calls.budget
+        self._budget = context.node.budget
         self._flow = flow
         self._on_wait_changed = on_wait_changed
         self._message_reservation = Reservation(self._budget, Purpose.PUBLISHES, flow)

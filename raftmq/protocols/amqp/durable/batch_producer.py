@@ -21,15 +21,13 @@ from raftmq.common.gathering import gather_results
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import BrokerBuiltBatch, check_batch
 from raftmq.errors import Outcome, OutOfOrderSequence, QueueFull, RaftmqError, UnknownProducer
-from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
+from raftmq.node.background_tasks import complete_future
+from raftmq.node.client_context import ANY_SIZE, CALL_MS, Acks, CheckedAppend
 from raftmq.node.net.interceptor import drop_tracebacks
-from raftmq.node.partition.leader.append import Acks
-from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.durable.outgoing_batch import OutgoingBatch
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.client_context import CALL_MS
 from raftmq.settings import Overflow
 from raftmq.v1 import broker_pb2
 
@@ -57,7 +55,7 @@ class BatchProducer:
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
         for tries in count(1):
             try:
-                async with CopyReservation(self._context.calls.budget, batch.size):
+                async with CopyReservation(self._context.node.budget, batch.size):
                     await self._produce(partition, batch.build())
                 return
             except UnknownProducer, OutOfOrderSequence:
@@ -75,7 +73,7 @@ class BatchProducer:
     async def try_append_pipelined(self, partition: int, batches: Sequence[OutgoingBatch]) -> int:
         """Try once to append `batches` without waiting in between, which takes a leader on this node. Return how many
         of the first are stored. Pass the others to `append`, in order."""
-        async with CopyReservation(self._context.calls.budget, sum(batch.size for batch in batches)):
+        async with CopyReservation(self._context.node.budget, sum(batch.size for batch in batches)):
             results = await gather_results(self._begin_pipelined(partition, batches))
         stored = next((at for at, result in enumerate(results) if isinstance(result, RaftmqError)), len(results))
         sequence = self._sequences_by_partition.get(partition, 0)
@@ -99,12 +97,12 @@ class BatchProducer:
         return in_flight
 
     def _leads(self, topic: TopicRecord, partition: int) -> bool:
-        return self._context.view.replicas.leads(topic.partitions[partition].group)
+        return self._context.node.leadership.leads(topic.partitions[partition].group)
 
     async def _produce(self, partition: int, batch: BrokerBuiltBatch) -> None:
         topic = self._topic()
         if not self._producer:
-            self._producer = await self._context.cluster.producer_ids.allocate(1, CALL_MS)
+            self._producer = await self._context.node.allocate_producer_id(CALL_MS)
             self._sequences_by_partition = {}
         header = batch.header
         header.producer_id = self._producer

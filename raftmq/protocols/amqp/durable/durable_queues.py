@@ -30,9 +30,7 @@ from raftmq.errors import (
     RaftmqError,
     UnknownTopic,
 )
-from raftmq.node.broker.dispatch.request_validation import duration_from_ms
-from raftmq.node.broker.queues.receive import ACKS_MAX, BYTES_MAX
-from raftmq.node.queues.settings import may_acks_unblock_delivery
+from raftmq.node.client_context import ACKS_MAX, BYTES_MAX, CALL_MS, duration_from_ms, may_acks_unblock_delivery
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
@@ -48,7 +46,6 @@ from raftmq.protocols.amqp.queues.x_death import REJECTED
 from raftmq.protocols.amqp.records.record_mapping import envelope_of, record_key_of, record_parts
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.wire.message_envelope import Envelope
-from raftmq.protocols.client_context import CALL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 
@@ -113,7 +110,7 @@ class Topic(Outbox[Item]):
         return record
 
     def _queue_group_settings(self) -> QueueSettings | None:
-        group = self._context.cluster.queue_groups.find_group(self._name, GROUP)
+        group = self._context.node.find_queue_group(self._name, GROUP)
         return None if group is None else group.settings
 
     # -- publishing --------------------------------------------------------------------------------------------------
@@ -129,7 +126,7 @@ class Topic(Outbox[Item]):
             priority = min(requested, PRIORITY_MAX) if self._is_non_amqp_topic else self.declared.priority(requested)
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
-            due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
+            due_ms = self._context.node.wall_ms() + delay_ms
             deliver_at_ms = due_ms if delay_ms else 0
             if ttl_ms is not None:
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
@@ -137,7 +134,7 @@ class Topic(Outbox[Item]):
 
     def put_in_transit(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
         """Add a message that only passes through this queue, so that its priority and TTL do not apply here."""
-        self._add_record(envelope, body, receipt, 0, self._context.view.local_partitions.wall_ms() + delay_ms, 0)
+        self._add_record(envelope, body, receipt, 0, self._context.node.wall_ms() + delay_ms, 0)
 
     def _add_record(
         self, envelope: Envelope, body: bytes, receipt: Receipt, priority: int, deliver_at_ms: int, expires_at_ms: int

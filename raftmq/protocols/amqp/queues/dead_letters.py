@@ -18,7 +18,7 @@ from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import UnknownExchange
-from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
+from raftmq.node.client_context import Carrier, DeadLetter
 from raftmq.protocols.amqp.declarations import DEFAULT_EXCHANGE, GROUP, HOLDING_QUEUE, Declaration
 from raftmq.protocols.amqp.durable.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
@@ -65,13 +65,13 @@ class DeadLetterRoutes:
         while self._unrouted_dead_letters:
             vhost, envelope, keys, body = self._unrouted_dead_letters[0]
             size = len(body) + envelope.size
-            self._context.calls.budget.take(size)
+            self._context.node.budget.take(size)
             route = self._routes.route_locally(vhost, envelope, keys) or Route(())
             self._put_in_queues(vhost, route, envelope, body, Receipt(self._on_receipt, size))
             self._unrouted_dead_letters.popleft()
 
     def _on_receipt(self, receipt: Receipt) -> None:
-        self._context.calls.budget.release(receipt.size)
+        self._context.node.budget.release(receipt.size)
         self._context.messages["dropped"] += receipt.error is not None
 
     def _put_in_queues(

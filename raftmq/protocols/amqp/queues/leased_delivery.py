@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 import structlog
 
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
-from raftmq.node.queues.lease_grace import amqp_worker_name
+from raftmq.node.client_context import amqp_worker_name
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, WorkClass
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
@@ -143,7 +143,7 @@ class LeasedQueue(Queue):
         self._context = context
         self._flow = context.flow()
         """The flow of the newest consumer, which the work for all of this node's consumers is charged to."""
-        self._prefetch_memory = Reservation(context.calls.budget, Purpose.RESPONSES, self._flow)
+        self._prefetch_memory = Reservation(context.node.budget, Purpose.RESPONSES, self._flow)
         """The memory of `_prefetched`."""
         self._worker_id = self._new_worker_id()
         self._attempt = secrets.token_hex(8)
@@ -192,7 +192,7 @@ class LeasedQueue(Queue):
     def add(self, consumer: QueueConsumer) -> None:
         self._flow = self._context.flow()
         self._prefetch_memory.release()
-        self._prefetch_memory = Reservation(self._context.calls.budget, Purpose.RESPONSES, self._flow)
+        self._prefetch_memory = Reservation(self._context.node.budget, Purpose.RESPONSES, self._flow)
         super().add(consumer)
 
     def deliver_ready(self) -> None:
@@ -290,7 +290,7 @@ class LeasedQueue(Queue):
         if received is not None:
             if received.messages or not received.combines_acks:
                 self._attempt = secrets.token_hex(8)
-            self._is_under_load = self._context.calls.scheduler.is_loaded
+            self._is_under_load = self._context.node.scheduler.is_loaded
             flow_ms = RIDE_ALONG_MS if self._is_under_load else FLOW_MS
             is_prompt = asyncio.get_running_loop().time() - began_s < flow_ms / 1000
             self._may_delay_acks = received.may_delay_acks
@@ -478,7 +478,7 @@ class LeasedQueue(Queue):
         self._expects_basic_get = False
         self._ack_timer = None
         next_s = min(due_s + ACK_INTERVAL_MS / 1000, self._acks_delayed_since_s + RIDE_ALONG_MS / 1000)
-        if next_s > due_s and self._may_delay_acks and self._context.calls.scheduler.is_loaded:
+        if next_s > due_s and self._may_delay_acks and self._context.node.scheduler.is_loaded:
             self._ack_timer = asyncio.get_running_loop().call_at(next_s, self._on_ack_timer, next_s)
         else:
             self._send_settlements()

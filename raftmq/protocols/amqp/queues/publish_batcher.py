@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftmq.errors import QueueFull, RaftmqError
+from raftmq.node.client_context import redact_group_name
 from raftmq.node.net.interceptor import drop_tracebacks
-from raftmq.node.partition.leader.queue_full import redact_group_name
 from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
@@ -42,7 +42,7 @@ class Outbox[ItemT](ABC):
         self._send_task: asyncio.Task[None] | None = None
         self._held_bytes = 0
         """The memory of the messages that are buffered or in flight."""
-        self._held_bytes_max = context.calls.budget.blocked_bytes_left // OUTBOX_SHARE
+        self._held_bytes_max = context.node.budget.blocked_bytes_left // OUTBOX_SHARE
         self._promised_bytes = 0
         """The size of the messages whose wait for room has ended since the last batch."""
         self._publishers_waiting = asyncio.Lock()
@@ -90,7 +90,7 @@ class Outbox[ItemT](ABC):
         self._update_limit()
 
     def _update_limit(self) -> None:
-        self._held_bytes_max = max(0, self._context.calls.budget.blocked_bytes_left // OUTBOX_SHARE)
+        self._held_bytes_max = max(0, self._context.node.budget.blocked_bytes_left // OUTBOX_SHARE)
         if self._held_bytes > self._held_bytes_max or self._publishers_waiting.locked():
             self._context.full_outboxes.add(self)
         else:

@@ -19,7 +19,7 @@ from google.protobuf.message import Message as ProtobufMessage
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.errors import NotFound, OffsetOutOfRange, RaftmqError
-from raftmq.node.controller.unused_topics import StreamPosition
+from raftmq.node.client_context import CALL_MS, StreamPosition
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, iterate_with_pauses, pause
 from raftmq.protocols import privileged_calls
@@ -31,7 +31,6 @@ from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.streams.stream_arguments import FIRST, LAST, NEXT, OFFSET, CombinedFilter, Subscription
 from raftmq.protocols.amqp.wire.errors import AmqpError, Code
-from raftmq.protocols.client_context import CALL_MS
 from raftmq.v1 import broker_pb2
 
 _log = structlog.get_logger(__name__)
@@ -211,7 +210,7 @@ class _FetchedChunk:
         self.append_times_ms: dict[int, int] = {}
         self.next_offset = self.end_offset = offset
         self.error: RaftmqError | None = None
-        self._memory = Reservation(stream.context.calls.budget, Purpose.READS)
+        self._memory = Reservation(stream.context.node.budget, Purpose.READS)
         self._task = stream.context.spawn(self._fetch(stream, offset))
 
     async def _fetch(self, stream: Stream, offset: int) -> None:
@@ -258,13 +257,13 @@ class _Reader:
         """The offset of the next fetch."""
         self._start_offset = offset
         """Earlier records are skipped. There are some if the consumer starts beyond the end of the log."""
-        self._position = StreamPosition(stream.key, offset, stream.context.view.local_partitions.wall_ms())
+        self._position = StreamPosition(stream.key, offset, stream.context.node.wall_ms())
         self.task = stream.context.spawn(self._run())
 
     async def _run(self) -> None:
         stream = self._stream
-        stream.context.calls.readers.note_reader_joined(stream.key)
-        stream.context.calls.readers.streams[self._position] = None
+        stream.context.node.readers.note_reader_joined(stream.key)
+        stream.context.node.readers.streams[self._position] = None
         try:
             while True:
                 await self._wait_for_credit()
@@ -280,8 +279,8 @@ class _Reader:
             stream.remove(self._consumer)
             self._consumer.on_queue_deleted()
         finally:
-            del stream.context.calls.readers.streams[self._position]
-            stream.context.calls.readers.note_reader_left(stream.key)
+            del stream.context.node.readers.streams[self._position]
+            stream.context.node.readers.note_reader_left(stream.key)
 
     async def _wait_for_credit(self) -> None:
         while self._consumer.credit() <= 0:
@@ -312,11 +311,11 @@ class _Reader:
                 await pause()
         position.offset = max(chunk.next_offset, self._start_offset)
         if position.offset >= chunk.end_offset:
-            position.since_ms = self._stream.context.view.local_partitions.wall_ms()
+            position.since_ms = self._stream.context.node.wall_ms()
         return chunk.next_offset
 
     async def _wait_for_memory(self, size: int) -> None:
         """Wait until there is memory for this consumer's copy of some messages. Its connection then counts them."""
         if size > SMALL_BYTES:
-            with Reservation(self._stream.context.calls.budget, Purpose.RESPONSES) as memory:
+            with Reservation(self._stream.context.node.budget, Purpose.RESPONSES) as memory:
                 await memory.acquire(size)

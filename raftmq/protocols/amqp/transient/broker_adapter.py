@@ -19,7 +19,7 @@ from raftmq.errors import (
     QueueFull,
     Unavailable,
 )
-from raftmq.node.broker.exchange_routing import Headers
+from raftmq.node.client_context import Headers
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.amqp.declarations import exchange_declaration_of
 from raftmq.protocols.amqp.queue_registry import Queues
@@ -72,10 +72,10 @@ class TransientQueueBridge:
         targets = {name: target for name in queues if (target := self._queues.target(name)) is not None}
         if context.is_transient_memory_full and any(isinstance(target, MemoryQueue) for target in targets.values()):
             raise MemoryPressure("the transient queues of this node have reached their memory limit")
-        now_ms = context.view.local_partitions.wall_ms()
+        now_ms = context.node.wall_ms()
         messages = self._to_amqp_messages(exchange, routing_key, records, now_ms)
         size = sum(envelope.size + len(record.value) for envelope, record in messages)
-        memory = Reservation(context.calls.budget, Purpose.PUBLISHES)
+        memory = Reservation(context.node.budget, Purpose.PUBLISHES)
         if not memory.try_resize(size):
             raise MemoryPressure("transient queues cannot accept messages now: this node is low on memory")
         arrived = asyncio.Event()

@@ -89,7 +89,7 @@ class DirectoryGossip:
             link = self._links[node] = _PeerSyncState()
             link.wake()
             link.task = self._context.spawn(
-                self._sync_peer_forever(node, link), self._context.calls.scheduler.background, WorkClass.RELEASING
+                self._sync_peer_forever(node, link), self._context.node.scheduler.background, WorkClass.RELEASING
             )
 
     def announce(self, key: Key) -> None:
@@ -114,7 +114,7 @@ class DirectoryGossip:
 
     def _is_unreachable(self, node: NodeId) -> bool:
         """Return whether `node` is known to be unreachable. An idle link would notice only after its next timeout."""
-        return self._context.view.replicas.has_lost(node, TELL_MS)
+        return self._context.node.leadership.has_lost(node, TELL_MS)
 
     async def probe(self, node: NodeId) -> None:
         """Check whether `node` is up, and wait for the result. If it is down, its directory entries are removed by

@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 from raftmq.core.metadata import incarnations
 from raftmq.errors import QueueFull
-from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, BacklogSample, QueueExpectations, SuspectMessage
+from raftmq.node.client_context import INSPECTED, WINDOW_MS, BacklogSample, QueueExpectations, SuspectMessage
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted
 from raftmq.protocols.amqp.declarations import Declaration
@@ -265,7 +265,7 @@ class MemoryQueue(Queue):
             flow = self._context.flow()
             if done >= AT_ONCE or (self.consumers.credit(1) and is_budget_exhausted()):
                 flow.defer(self._resume_delivery)
-            elif self.consumers.credit(1) and not Reservation(self._context.calls.budget, Purpose.RESPONSES).fits(size):
+            elif self.consumers.credit(1) and not Reservation(self._context.node.budget, Purpose.RESPONSES).fits(size):
                 self._context.spawn(self._wait_for_memory_and_deliver(size), flow)
             else:
                 return False
@@ -273,7 +273,7 @@ class MemoryQueue(Queue):
         return True
 
     async def _wait_for_memory_and_deliver(self, size: int) -> None:
-        with Reservation(self._context.calls.budget, Purpose.RESPONSES) as memory:
+        with Reservation(self._context.node.budget, Purpose.RESPONSES) as memory:
             await memory.acquire(size)
             self._drop_expired_messages()
             if self._ready and (consumer := self.consumers.next()) is not None:
@@ -299,7 +299,7 @@ class MemoryQueue(Queue):
             self._message_expiry_timer.cancel()
         self._next_expiry_s = due_s
         self._message_expiry_timer = asyncio.get_running_loop().call_at(
-            due_s + 0.001, self._context.calls.scheduler.background.call, self._on_expiry_timer
+            due_s + 0.001, self._context.node.scheduler.background.call, self._on_expiry_timer
         )
 
     def _on_expiry_timer(self) -> None:

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, rule_from_proto, rule_to_proto
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.broker.auth_service import CATCH_UP_MS, RULES_MAX
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import CATCH_UP_MS, RULES_MAX, NodeAccess
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.acl_mapping import (
     AclBinding,
@@ -37,13 +36,13 @@ _NOT_ENFORCED = {
 class AclHandlers:
     """Handles DescribeAcls, CreateAcls and DeleteAcls."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
 
     async def describe_acls(
         self, request: request_types.DescribeAcls, _version: int, session: KafkaSession
     ) -> Response:
-        if session.calls.authorizer is None:
+        if session.node.authorizer is None:
             return _NOT_ENFORCED
         try:
             by_principal = await self._bindings_by_principal(session)
@@ -62,10 +61,10 @@ class AclHandlers:
     async def create_acls(self, request: request_types.CreateAcls, _version: int, session: KafkaSession) -> Response:
         """Add the valid ACL bindings of the request, and report each invalid one separately."""
         creations = request.creations or ()
-        if session.calls.authorizer is None:
+        if session.node.authorizer is None:
             return {"results": [_NOT_ENFORCED] * len(creations)}
         may_list = session.may(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())  # others must not learn the names
-        administrators = session.calls.authorizer.permissions.administrators if may_list else ()
+        administrators = session.node.authorizer.permissions.administrators if may_list else ()
         results: list[Response] = [{}] * len(creations)
         rules: dict[int, Rule] = {}
         async for position, creation in iterate_with_pauses(enumerate(creations)):
@@ -93,7 +92,7 @@ class AclHandlers:
         it.
         """
         filters = request.filters or ()
-        if session.calls.authorizer is None:
+        if session.node.authorizer is None:
             return {"filter_results": [_NOT_ENFORCED] * len(filters)}
         try:
             session.authorize(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
@@ -116,7 +115,7 @@ class AclHandlers:
 
     async def _bindings_by_principal(self, session: KafkaSession) -> dict[str, list[AclBinding]]:
         """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""
-        await self._view.controller.catch_up(CATCH_UP_MS)
+        await self._node.cluster.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
         by_principal: dict[str, list[AclBinding]] = {}
         async for rule in iterate_with_pauses(listed.rules):

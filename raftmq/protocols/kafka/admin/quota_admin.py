@@ -15,8 +15,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import kafka_principal_hint
 from raftmq.core.metadata.quota import DEFAULT, RATE_MAX, is_client_id
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker.auth_service import CATCH_UP_MS
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import CATCH_UP_MS, NodeAccess
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import admin_error_fields
@@ -36,8 +35,8 @@ RATES = {"producer_byte_rate": "produce_bytes_per_s", "consumer_byte_rate": "fet
 class QuotaHandlers:
     """Handles DescribeClientQuotas and AlterClientQuotas."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
 
     async def describe_client_quotas(
         self, request: request_types.DescribeClientQuotas, _version: int, session: KafkaSession
@@ -90,14 +89,14 @@ class QuotaHandlers:
 
     async def _load_quotas(self, session: KafkaSession) -> dict[str, admin_pb2.Quota]:
         """Return all quotas by name, including those just set through another node."""
-        await self._view.controller.catch_up(CATCH_UP_MS)
+        await self._node.cluster.catch_up(CATCH_UP_MS)
         listed = await session.call(rpc_methods.LIST_QUOTAS, admin_pb2.ListQuotasRequest())
         return {quota.client_id: quota for quota in listed.quotas}
 
 
 def _supported_entity_types(session: KafkaSession) -> tuple[str, ...]:
     """Return the Kafka quota entity types (user or client id) that this cluster supports, with the usual one first."""
-    return (CLIENT_ID, USER) if session.calls.authorizer is None else (USER,)
+    return (CLIENT_ID, USER) if session.node.authorizer is None else (USER,)
 
 
 def _quota_rate_entries(quota: admin_pb2.Quota) -> list[Response]:

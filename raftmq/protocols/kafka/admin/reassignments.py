@@ -14,8 +14,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import PartitionRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownNode
-from raftmq.node.broker.auth_service import CATCH_UP_MS
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import CATCH_UP_MS, NodeAccess
 from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error_fields
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
 class ReassignmentHandlers:
     """Handles AlterPartitionReassignments and ListPartitionReassignments."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._controller = view.controller
+    def __init__(self, node: NodeAccess) -> None:
+        self._cluster = node.cluster
 
     async def alter_partition_reassignments(
         self, request: request_types.AlterPartitionReassignments, _version: int, session: KafkaSession
@@ -38,7 +37,7 @@ class ReassignmentHandlers:
             session.authorize(rpc_methods.MOVE_REPLICA, cluster_pb2.MoveReplicaRequest())
         except RaftmqError as error:
             return admin_error_fields(error)
-        await self._controller.catch_up(CATCH_UP_MS)
+        await self._cluster.catch_up(CATCH_UP_MS)
 
         async def alter(topic: str, wanted: request_types.AlterPartitionReassignmentsTopicPartition) -> Response:
             result = await self._start_or_cancel_move(
@@ -59,7 +58,7 @@ class ReassignmentHandlers:
         *,
         may_resize: bool,
     ) -> Response:
-        topic = self._controller.image.topics.get(name) if name and session.may_see(Resource.TOPIC, name) else None
+        topic = self._cluster.image.topics.get(name) if name and session.may_see(Resource.TOPIC, name) else None
         if topic is None or not 0 <= wanted.partition_index < len(topic.partitions):
             return _error_response(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "there is no such topic or partition")
         partition = topic.partitions[wanted.partition_index]
@@ -76,7 +75,7 @@ class ReassignmentHandlers:
         if partition.move is None:
             return _error_response(ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "no replica of this partition is being moved")
         number = partition.move.operation
-        operation = self._controller.image.operations.get(number)
+        operation = self._cluster.image.operations.get(number)
         if operation is not None and operation.kind is not OperationKind.MOVE_REPLICA:
             return _error_response(
                 ErrorCode.INVALID_REQUEST,
@@ -94,10 +93,10 @@ class ReassignmentHandlers:
             session.authorize(rpc_methods.GET_OPERATION, cluster_pb2.GetOperationRequest())
         except RaftmqError as error:
             return admin_error_fields(error)
-        await self._controller.catch_up(CATCH_UP_MS)
+        await self._cluster.catch_up(CATCH_UP_MS)
         wanted = {(topic.name, index) for topic in request.topics or () for index in topic.partition_indexes or ()}
         moving: dict[str, list[Response]] = {}
-        for topic, partition in self._controller.image.partitions():
+        for topic, partition in self._cluster.image.partitions():
             is_wanted = request.topics is None or (topic.name, partition.partition) in wanted
             if partition.move is not None and is_wanted and session.may_see(Resource.TOPIC, topic.name):
                 moving.setdefault(topic.name, []).append(_describe_reassignment(partition))

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 from raftmq.common import rpc_methods
 from raftmq.common.auth.scram import verifier_of_salted_password
 from raftmq.errors import InvalidArgument, NotFound, RaftmqError
-from raftmq.node.broker.auth_service import CATCH_UP_MS
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import CATCH_UP_MS, NodeAccess
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error_fields
@@ -29,13 +28,13 @@ _NO_CREDENTIALS = {"error_code": ErrorCode.RESOURCE_NOT_FOUND, "error_message": 
 class ScramHandlers:
     """Handles DescribeUserScramCredentials and AlterUserScramCredentials."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
 
     async def describe_user_scram_credentials(
         self, request: request_types.DescribeUserScramCredentials, _version: int, session: KafkaSession
     ) -> Response:
-        await self._view.controller.catch_up(CATCH_UP_MS)
+        await self._node.cluster.catch_up(CATCH_UP_MS)
         try:
             listed = await session.call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())
         except RaftmqError as error:

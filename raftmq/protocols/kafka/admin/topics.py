@@ -20,7 +20,7 @@ from raftmq.core.metadata.cross_protocol_queues import KAFKA
 from raftmq.core.metadata.topics import TopicPolicy
 from raftmq.core.records.kafka_batch import EPOCH_MAX
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker.admin import SIDE_BY_SIDE
+from raftmq.node.client_context import SIDE_BY_SIDE
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin import topic_configs
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
@@ -248,7 +248,7 @@ def _requested_topic_names(
     topics: Iterable[request_types.MetadataTopic | SimpleNamespace], session: KafkaSession
 ) -> list[str]:
     """Return the names of the requested topics. An unknown topic id has the empty name."""
-    return [session.calls.topic_name(topic.topic_id.int) if topic.name is None else topic.name for topic in topics]
+    return [session.node.topic_name(topic.topic_id.int) if topic.name is None else topic.name for topic in topics]
 
 
 async def fetch_metadata(session: KafkaSession, topics: Sequence[str] | None = ()) -> broker_pb2.GetMetadataResponse:

@@ -13,8 +13,7 @@ from raftmq.common.name_patterns import TopicPattern
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.partition.leader.transactions import TransactionEnd
+from raftmq.node.client_context import NodeAccess, TransactionEnd
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.admin.topics import topic_error_code
 from raftmq.protocols.kafka.each_partition import map_partitions
@@ -48,8 +47,8 @@ END_WITHIN_MS = 5_000
 class TransactionAdminHandlers:
     """Handles DescribeProducers, ListTransactions, DescribeTransactions and WriteTxnMarkers."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
 
     # -- inspecting --------------------------------------------------------------------------------------------------
 
@@ -99,9 +98,9 @@ class TransactionAdminHandlers:
 
     def _coordinated_partitions(self) -> Iterator[int]:
         """Yield the partitions of the internal transactions topic that this node leads."""
-        topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._node.cluster.image.topics.get(TRANSACTIONS_TOPIC)
         for partition in () if topic is None else topic.partitions:
-            if self._view.replicas.leads(partition.group):
+            if self._node.leadership.leads(partition.group):
                 yield partition.partition
 
     async def describe_transactions(
@@ -156,12 +155,12 @@ class TransactionAdminHandlers:
                     continue
                 if producer["producer_epoch"] != marker.producer_epoch:
                     return ErrorCode.INVALID_PRODUCER_EPOCH
-                group = self._view.partition(self._view.topic(topic), index).group
+                group = self._node.partition(self._node.topic(topic), index).group
                 end = TransactionEnd(
                     ProducerId(marker.producer_id), marker.producer_epoch, False, max(marker.coordinator_epoch, 0)
                 )
                 _log.warning("hanging transaction aborted", topic=topic, partition=index, producer=end.producer_id)
-                abort = self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
+                abort = self._node.partitions.end_transaction(group, end, END_WITHIN_MS)
                 await session.with_audit(
                     rpc_methods.ABORT_TRANSACTION, transactions_pb2.AbortTransactionRequest(), abort
                 )

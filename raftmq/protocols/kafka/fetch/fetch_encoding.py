@@ -13,9 +13,7 @@ from typing import NamedTuple
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.core.records.batch_pieces import decode_pieces
-from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.partition.partition_reader import FetchResult
-from raftmq.node.partition.stored_batches import report_skipped
+from raftmq.node.client_context import BatchRow, FetchResult, report_skipped
 from raftmq.node.scheduling.memory_budget import COPIES, Reservation
 from raftmq.node.scheduling.scheduler import collect_wait_s, is_budget_exhausted, pause
 from raftmq.v1 import types_pb2

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
-from raftmq.node.partition.partition_reader import Visibility
+from raftmq.node.client_context import Visibility
 from raftmq.node.scheduling.memory_budget import Reservation
 from raftmq.node.scheduling.transfers import Transfer
 from raftmq.protocols.kafka.fetch.fetch_encoding import EncodedPartitionRead

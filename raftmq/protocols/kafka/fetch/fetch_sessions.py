@@ -15,8 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import GroupId
-from raftmq.node.broker.dispatch.client_activity import ConsumedSource
-from raftmq.node.partition.partition_reader import Offsets
+from raftmq.node.client_context import ConsumedSource, Offsets
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 

@@ -27,11 +27,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records import kafka_batch
 from raftmq.errors import DeadlineExceeded, NotLeader, OffsetOutOfRange, RaftmqError, UnknownPartition
-from raftmq.node.broker.fetch import MAX_BYTES_MAX
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.partition.partition_reader import FetchResult, Visibility
+from raftmq.node.client_context import MAX_BYTES_MAX, BatchRow, FetchResult, LedPartitions, NodeAccess, Visibility
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
 from raftmq.protocols.kafka.fetch.fetch_encoding import EncodedPartitionRead, InlineBatchEncoder, encode_paced
@@ -71,10 +67,10 @@ _FETCH = rpc_methods.FETCH
 class FetchHandler:
     """Handles Fetch."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
         self._timers = SharedTimers()
-        self.sessions = FetchSessions(view.local_partitions.budget)
+        self.sessions = FetchSessions(node.budget)
 
     async def fetch(self, request: request_types.Fetch, _version: int, session: KafkaSession) -> Response:
         now_s = asyncio.get_running_loop().time()
@@ -90,7 +86,7 @@ class FetchHandler:
             return {"error_code": code}
         elif not (partitions := cached.partitions):
             return {}  # the client has forgotten the last partition, which ends the session
-        fetch = _Fetch(self._view, session, request, partitions, now_s, max_bytes)
+        fetch = _Fetch(self._node, session, request, partitions, now_s, max_bytes)
         responses = await fetch.run(self._timers)
         if is_metered:
             session.charge_response(_FETCH, fetch.size)
@@ -155,7 +151,7 @@ class _Fetch:
 
     def __init__(
         self,
-        view: MetadataView,
+        node: NodeAccess,
         session: KafkaSession,
         request: request_types.Fetch,
         partitions: Partitions,
@@ -164,13 +160,13 @@ class _Fetch:
     ) -> None:
         self.size = 0
         """The bytes of records in the response."""
-        self._view = view
-        self._local_partitions = view.local_partitions
+        self._node = node
+        self._local_partitions = node.partitions
         self._session = session
         self._partitions = partitions
         self._is_read_committed = request.isolation_level == READ_COMMITTED
         self._visibility = Visibility.DECIDED if self._is_read_committed else Visibility.ALL
-        self._memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
+        self._memory = Reservation(self._node.budget, Purpose.RESPONSES)
         self._max_bytes = self._memory.affordable_bytes(max_bytes)
         self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
         self._began_s = now_s
@@ -198,10 +194,10 @@ class _Fetch:
     async def run(self, timers: SharedTimers) -> list[Response]:
         """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
         session = self._session
-        image = self._view.image
+        image = self._node.cluster.image
         readable = self._resolve_readable_partitions()
         topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
-        readers = session.calls.readers
+        readers = session.node.readers
         activity = session.activity
         delivered = 0
         for name in topics:
@@ -217,7 +213,7 @@ class _Fetch:
                 activity.begin_fetch([partition.source for partition in readable if not partition.error])
             if (deadline := self._deadline()) is not None:
                 await self._wait(deadline, timers)
-                if self._view.image is not image:
+                if self._node.cluster.image is not image:
                     self._recheck_topic_access()
                 for partition in readable:
                     partition.offsets = self._local_partitions.offsets(partition.group) or partition.offsets
@@ -261,14 +257,14 @@ class _Fetch:
 
     def _has_missed_recovery(self, partition: FetchPartition) -> bool:
         """Return whether the client must first validate its position, because the log may have been truncated."""
-        leader = None if partition.leader_epoch < 0 else self._view.replicas.leader_of(partition.group)
+        leader = None if partition.leader_epoch < 0 else self._node.leadership.leader_of(partition.group)
         return leader is not None and precedes_recovery(partition.leader_epoch, leader[1])
 
     def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
         try:
-            if self._session.calls.has_access_checks:
+            if self._session.node.has_access_checks:
                 self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
-            return self._view.topic(name, topic_id=topic_id)
+            return self._node.topic(name, topic_id=topic_id)
         except RaftmqError as error:
             return error.with_traceback(None)
 
@@ -298,7 +294,7 @@ class _Fetch:
         offset = Offset(partition.fetch_offset) if records is None else records.next_offset
         offsets = self._local_partitions.offsets(partition.group)
         if offsets is None:
-            if self._view.replicas.leads(partition.group) and offset >= 0:
+            if self._node.leadership.leads(partition.group) and offset >= 0:
                 self._read(partition, offset, is_in_log=False)  # which waits until the new leader can serve
             else:
                 self._fail_partition(partition, NotLeader("this node does not lead the partition"))
@@ -366,7 +362,7 @@ class _Fetch:
             if (readout := self._encoder.encode(cached, name, by_log=by_log)) is not None:
                 return readout
         reads = self._session.reads
-        memory = Reservation(self._local_partitions.budget, Purpose.RESPONSES)
+        memory = Reservation(self._node.budget, Purpose.RESPONSES)
         is_promised = self._awaited_read_bytes and self.size + sum(self._awaited_read_bytes.values()) >= self._max_bytes
         if is_promised or not reads.admit(room, memory):
             self._partitions_waiting_to_read.append(partition)
@@ -419,7 +415,7 @@ class _Fetch:
 
     async def _wait(self, deadline: float, timers: SharedTimers) -> None:
         loop = asyncio.get_running_loop()
-        authorizer = self._session.calls.authorizer
+        authorizer = self._session.node.authorizer
         if authorizer is not None:
             authorizer.on_rules_changed[self._on_acls_changed] = None
         try:
@@ -528,7 +524,7 @@ class _Fetch:
 
 
 async def _read_in_background(
-    local: LocalPartitions,
+    local: LedPartitions,
     key: ReadKey,
     max_bytes: int,
     fetched: FetchResult | None,

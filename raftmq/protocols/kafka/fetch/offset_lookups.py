@@ -11,10 +11,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records import kafka_batch
 from raftmq.errors import DeadlineExceeded, RaftmqError
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.partition.partition_reader import Visibility
-from raftmq.protocols.client_context import CALL_MS
+from raftmq.node.client_context import CALL_MS, BatchRow, NodeAccess, Visibility
 from raftmq.protocols.kafka.admin.topic_configs import max_timestamp_ahead_ms, uses_log_append_time
 from raftmq.protocols.kafka.each_partition import map_partitions
 from raftmq.protocols.kafka.fetch.leader_epochs import find_end_of_era, precedes_recovery
@@ -41,8 +38,8 @@ READ_COMMITTED = 1
 class OffsetLookups:
     """Handles ListOffsets and OffsetForLeaderEpoch."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
         self._max_timestamp_finder = MaxTimestampFinder()
         self._time_indexes = TimeIndexes()
 
@@ -79,8 +76,8 @@ class OffsetLookups:
         This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
         Raise NotLeader if another node leads the partition.
         """
-        topic_record = self._view.topic(topic)
-        group = self._view.partition(topic_record, bounds.partition).group
+        topic_record = self._node.topic(topic)
+        group = self._node.partition(topic_record, bounds.partition).group
         read = partial(self._read, group)
         by_log = uses_log_append_time(topic_record.settings.kafka_settings)
 
@@ -102,14 +99,14 @@ class OffsetLookups:
             raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
 
     async def _read(self, group: GroupId, offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
-        local_partitions = self._view.local_partitions
+        local_partitions = self._node.partitions
         return (await local_partitions.fetch(group, offset, max_bytes, 1, 0, Visibility.ALL, is_traffic=False)).batches
 
     async def _find_end_offset(self, topic: str, bounds: broker_pb2.PartitionOffsets, leader_epoch: int) -> Offset:
         end = Offset(bounds.high_watermark)
         if not precedes_recovery(leader_epoch, bounds.leader_epoch):
             return end
-        read = partial(self._read, self._view.partition(self._view.topic(topic), bounds.partition).group)
+        read = partial(self._read, self._node.partition(self._node.topic(topic), bounds.partition).group)
         try:
             async with asyncio.timeout(CALL_MS / 1000):
                 return await find_end_of_era(read, Offset(bounds.log_start_offset), end, leader_epoch)

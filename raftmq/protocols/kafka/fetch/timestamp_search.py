@@ -24,7 +24,7 @@ from raftmq.core.records.column_decoder import decode_kafka_timestamps_ms
 from raftmq.core.records.kafka_compression import is_too_large
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import CorruptBatch
-from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.client_context import BatchRow
 from raftmq.v1 import types_pb2
 
 AT_ONCE_BYTES = 1024 * 1024

@@ -17,8 +17,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.groups import GROUP_NAMES
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import GROUP_NAMES, NodeAccess
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.session import Address, KafkaSession, Response
 from raftmq.protocols.kafka.wire.errors import ErrorCode, coordinator_error_code, transaction_error_code
@@ -66,13 +65,13 @@ class _CoordinatorType:
 class FindCoordinatorHandler:
     """Handles FindCoordinator. `address_of` returns a node's Kafka address, if it has one."""
 
-    def __init__(self, view: MetadataView, address_of: Callable[[NodeId], Address | None]) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess, address_of: Callable[[NodeId], Address | None]) -> None:
+        self._node = node
         self._address_of = address_of
         self._coordinator_types = {
             GROUP: _CoordinatorType(
                 GROUPS_TOPIC,
-                view.controller.ensure_groups_topic,
+                node.cluster.ensure_groups_topic,
                 rpc_methods.HEARTBEAT,
                 lambda name: groups_pb2.HeartbeatRequest(group=name),
                 coordinator_error_code,
@@ -80,7 +79,7 @@ class FindCoordinatorHandler:
             ),
             TRANSACTION: _CoordinatorType(
                 TRANSACTIONS_TOPIC,
-                view.controller.ensure_transactions_topic,
+                node.cluster.ensure_transactions_topic,
                 rpc_methods.BEGIN_TRANSACTION,
                 lambda name: transactions_pb2.BeginTransactionRequest(id=name),
                 transaction_error_code,
@@ -115,12 +114,12 @@ class FindCoordinatorHandler:
         try:
             if not (number == GROUP and session.may_see(Resource.GROUP, name)):
                 session.authorize(kind.method, kind.request(name))
-            if kind.topic not in self._view.image.topics:
+            if kind.topic not in self._node.cluster.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
             return _no_coordinator_response(kind.code_of(error), error.message)
-        at = coordinator_raft_group(self._view.image, kind.topic, name)
-        leader = None if at is None else self._view.replicas.leader_of(at)
+        at = coordinator_raft_group(self._node.cluster.image, kind.topic, name)
+        leader = None if at is None else self._node.leadership.leader_of(at)
         address = None if leader is None else self._address_of(leader[0])
         if leader is None or address is None:
             return _no_coordinator_response(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")

@@ -5,8 +5,6 @@ As for gRPC clients, a node coordinates the groups whose partition of the intern
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import suppress
 from typing import Any, cast
 
 from google.protobuf.message import Message
@@ -20,16 +18,13 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.cut_off_watch import LOST_AFTER_TIMEOUTS
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.client_context import NodeAccess
 from raftmq.protocols.kafka.groups.find_coordinator import coordinator_raft_group
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError
 from raftmq.v1 import groups_pb2
 
 CHANGE_WITHIN_MS = 5_000
-ELECTION_POLL_S = 0.1
 
 
 class AuthorizedGroupName(str):
@@ -60,15 +55,15 @@ def authorize_membership(group: str, session: KafkaSession) -> AuthorizedGroupNa
 class GroupCoordinators:
     """Reads and changes consumer groups through this node's coordinator."""
 
-    def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
-        self.local = coordinator
+    def __init__(self, node: NodeAccess) -> None:
+        self.local = node.groups
         """The coordinator on this node."""
-        self.extension_s = view.local_partitions.scheduler.timeout_extension_s
-        self._view = view
+        self.extension_s = node.scheduler.timeout_extension_s
+        self._node = node
 
     @property
     def image(self) -> MetadataImage:
-        return self._view.image
+        return self._node.cluster.image
 
     def group_id(self, name: str) -> GroupId | None:
         """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""
@@ -76,24 +71,11 @@ class GroupCoordinators:
 
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
-        return at is not None and self._view.replicas.leads(at)
+        return at is not None and self._node.leadership.leads(at)
 
     async def wait_for_election(self, name: AuthorizedGroupName) -> None:
-        """Wait until this node knows a coordinator of the consumer group that can serve, but no longer than it takes a
-        node to find out that it is cut off.
-        """
-        at = self.group_id(name)
-        replicas = self._view.replicas
-        if at is None or replicas.leads(at):
-            return
-        timeouts = replicas.adaptive_timeout
-        limit_ms = max(
-            LOST_AFTER_TIMEOUTS * timeouts.timeout_for_leader(None), timeouts.timeout_for_leader(replicas.me)
-        )
-        with suppress(TimeoutError):
-            async with asyncio.timeout(limit_ms / 1000):
-                while replicas.leader_of(at) is None or not replicas.in_sync(at):  # noqa: ASYNC110
-                    await asyncio.sleep(ELECTION_POLL_S)
+        if (at := self.group_id(name)) is not None:
+            await self._node.wait_for_leader(at)
 
     def term(self, name: str) -> Term:
         """Return the Raft term in which this node is the coordinator of the consumer group. Raise GroupError if it is
@@ -102,8 +84,8 @@ class GroupCoordinators:
         if not is_valid_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)
-        leader = None if at is None else self._view.replicas.leader_of(at)
-        if at is None or leader is None or not self._view.replicas.leads(at):
+        leader = None if at is None else self._node.leadership.leader_of(at)
+        if at is None or leader is None or not self._node.leadership.leads(at):
             raise GroupError(ErrorCode.NOT_COORDINATOR)
         return leader[1]
 

@@ -24,7 +24,7 @@ from raftmq.errors import (
     StaleMember,
     UnknownGroup,
 )
-from raftmq.node.broker.groups import METADATA_BYTES_MAX
+from raftmq.node.client_context import METADATA_BYTES_MAX
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
 from raftmq.protocols.kafka.groups.group_coordinators import (

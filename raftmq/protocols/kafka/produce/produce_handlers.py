@@ -31,12 +31,16 @@ from raftmq.core.records.batch import (
 from raftmq.core.records.kafka_compression import is_too_large
 from raftmq.core.records.record_check import check_decodable_if_small
 from raftmq.errors import CorruptBatch, KeyRequired, NotReady, QuotaExceeded, RaftmqError, UnknownProducer, UnknownTopic
-from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.produce import with_kafka_sequences
-from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.client_context import (
+    ANY_SIZE,
+    QUOTA_WAIT_S,
+    Ack,
+    Acks,
+    CheckedAppend,
+    NodeAccess,
+    with_kafka_sequences,
+)
 from raftmq.node.scheduling.scheduler import WorkClass, is_budget_exhausted, pause, switch_work_class
-from raftmq.protocols.client_context import QUOTA_WAIT_S
 from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
 from raftmq.protocols.kafka.produce.append_order import AppendTurn
 from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, build_transaction_identity
@@ -119,8 +123,8 @@ class _Request:
 class ProduceHandler:
     """Handles Produce."""
 
-    def __init__(self, view: MetadataView) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess) -> None:
+        self._node = node
         self._unknown_producers = UnknownProducers()
 
     async def produce(self, request: request_types.Produce, version: int, session: KafkaSession) -> Response | None:
@@ -201,7 +205,7 @@ class ProduceHandler:
         """
         header = batch.header
         if header.count <= FEW and not header.producer_id and not header.flags:
-            topic = self._view.image.topics.get(name)
+            topic = self._node.cluster.image.topics.get(name)
             payload = batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
             if kafka_batch.length(payload) <= small_bytes and check_decodable_if_small(header, payload):
@@ -270,7 +274,7 @@ class ProduceHandler:
             request.respond(batch, _error_response(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
             return
         response = {"index": batch.index, "base_offset": result.base_offset}
-        topic_record = self._view.image.topics.get(batch.topic)
+        topic_record = self._node.cluster.image.topics.get(batch.topic)
         if topic_record is not None and uses_log_append_time(topic_record.settings.kafka_settings):
             response["log_append_time_ms"] = result.wall_ms
         request.respond(batch, response)

@@ -17,9 +17,7 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.records import kafka_batch
 from raftmq.errors import QueuePaused, RaftmqError
-from raftmq.node.queues.group_leader import GroupLeader
-from raftmq.node.queues.leader_lookup import LocalQueues
-from raftmq.protocols.client_context import CALL_MS
+from raftmq.node.client_context import CALL_MS, IdleQueue, LedQueues
 from raftmq.protocols.kafka.admin.topic_configs import uses_log_append_time
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share.share_configs import DELIVERY_COUNT_MAX, delivery_limit
@@ -39,7 +37,7 @@ class SharePartitionSource(NamedTuple):
 class Acquisition:
     """The Receive calls of one ShareFetch request. The caller must hold or release all that is `received`."""
 
-    def __init__(self, session: KafkaSession, queues: LocalQueues, worker: str) -> None:
+    def __init__(self, session: KafkaSession, queues: LedQueues, worker: str) -> None:
         self._session = session
         self._queues = queues
         self._worker_id = worker
@@ -79,7 +77,7 @@ class Acquisition:
         until_s = loop.time() + wait_ms / 1000
         due = [sources[0]]
         calls = list[asyncio.Task[None]]()
-        watches = list[tuple[GroupLeader, Callable[[], None]]]()
+        watches = list[tuple[IdleQueue, Callable[[], None]]]()
 
         def note(source: SharePartitionSource) -> None:
             due.append(source)

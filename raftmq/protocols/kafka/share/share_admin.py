@@ -11,7 +11,7 @@ from uuid import UUID
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import InvalidArgument, RaftmqError, TopicReadOnly
-from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import NodeAccess
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
 from raftmq.protocols.kafka.each_partition import map_partitions
@@ -36,8 +36,8 @@ SHARE = "share"
 
 
 class ShareAdminHandlers:
-    def __init__(self, view: MetadataView, members: ShareMemberHandlers, store: ShareGroupStore) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess, members: ShareMemberHandlers, store: ShareGroupStore) -> None:
+        self._node = node
         self._members = members
         self._store = store
 
@@ -178,7 +178,7 @@ class ShareAdminHandlers:
         """Return why the client cannot add `topic` to a share group, or None if it can."""
         try:
             session.authorize(rpc_methods.SET_GROUP, queue_pb2.SetGroupRequest(topic=topic, group=name))
-            if self._view.topic(topic).mirror_source:
+            if self._node.topic(topic).mirror_source:
                 raise TopicReadOnly(f"topic {topic} is a mirror, and its offsets are copied from the source")
         except RaftmqError as error:
             return error

@@ -17,9 +17,9 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import Term
 from raftmq.core.consumer_groups.state_machine import UNUSED_GROUP_MS
 from raftmq.errors import RaftmqError
+from raftmq.node.client_context import ClientContext
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.groups.group_coordinators import AuthorizedGroupName
 from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers
 from raftmq.protocols.kafka.share.share_store import ShareGroupStore

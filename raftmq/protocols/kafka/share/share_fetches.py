@@ -19,9 +19,7 @@ from raftmq.common.ids import Term
 from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import QuotaExceeded, RaftmqError
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.queues.receive import BYTES_MAX
-from raftmq.node.queues.orphaned_leases import share_member_worker_name
+from raftmq.node.client_context import BYTES_MAX, NodeAccess, share_member_worker_name
 from raftmq.protocols.kafka.groups.group_coordinators import authorize_membership
 from raftmq.protocols.kafka.session import KafkaSession, Response
 from raftmq.protocols.kafka.share import share_configs
@@ -74,8 +72,8 @@ _Results = defaultdict[SharePartition, dict[str, Any]]
 
 
 class ShareFetchHandlers:
-    def __init__(self, view: MetadataView, sessions: ShareSessions) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess, sessions: ShareSessions) -> None:
+        self._node = node
         self._sessions = sessions
 
     async def acknowledge(
@@ -150,7 +148,7 @@ class ShareFetchHandlers:
         topics: dict[int, list[Response]] = {}
         for key, fields in results.items():
             topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
-        image = self._view.image
+        image = self._node.cluster.image
         group_records = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
         configured = share_configs.config_or_default(share_group(image, share.group), share_configs.LOCK_DURATION)
         return {
@@ -164,18 +162,18 @@ class ShareFetchHandlers:
         self, share: ShareSession, key: SharePartition, session: KafkaSession
     ) -> SharePartitionSource:
         """Look up a partition of a request. Raise GroupError unless the client can consume it on this node."""
-        image = self._view.image
+        image = self._node.cluster.image
         topic = image.topic_by_id(key.topic_id)
         if topic is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_ID)
-        if session.calls.has_access_checks:
+        if session.node.has_access_checks:
             request = queue_pb2.ReceiveRequest(topic=topic.name, group=share.group)
             if not session.may(rpc_methods.RECEIVE, request):
                 raise GroupError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         if not 0 <= key.number < len(topic.partitions):
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         raft_group = topic.partitions[key.number].group
-        if self._view.replicas.led_term(raft_group) is None:
+        if self._node.leadership.led_term(raft_group) is None:
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
@@ -240,7 +238,7 @@ class ShareFetchHandlers:
         first = share.turn % max(1, len(sources))
         room = self._sessions.acquirable_count(share, 1 if share.expects_last_attempt else request.max_records)
         wait_ms = min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
-        acquisition = Acquisition(session, self._view.queues, share_member_worker_name(share.member_id))
+        acquisition = Acquisition(session, self._node.queues, share_member_worker_name(share.member_id))
         try:
             if room > 0:
                 await acquisition.run(sources[first:] + sources[:first], room, size, wait_ms)

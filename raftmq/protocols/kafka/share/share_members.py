@@ -18,7 +18,7 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.share_groups import TOPICS_MAX
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
+from raftmq.node.client_context import NAME_SHOWN, NodeAccess
 from raftmq.node.scheduling.scheduler import Extension
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
@@ -118,9 +118,9 @@ class ShareMemberHandlers:
     """Handles ShareGroupHeartbeat, and keeps the members of the share groups that this node coordinates."""
 
     def __init__(
-        self, view: MetadataView, coordinators: GroupCoordinators, classic: ClassicGroupHandlers, store: ShareGroupStore
+        self, node: NodeAccess, coordinators: GroupCoordinators, classic: ClassicGroupHandlers, store: ShareGroupStore
     ) -> None:
-        self._view = view
+        self._node = node
         self._coordinators = coordinators
         self._classic_handlers = classic
         self._store = store
@@ -164,7 +164,7 @@ class ShareMemberHandlers:
         term = self._coordinators.term(name)
         group = self._groups.get(name)
         if not record.exists:
-            if not self._view.controller.is_current():
+            if not self._node.cluster.is_current():
                 raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
             if not creates:
                 raise GroupError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no share group {name}")
@@ -255,7 +255,7 @@ class ShareMemberHandlers:
         """
         created = await self._store.add_topics(name, topics, session)
         if created and (duration_ms := share_configs.offset_reset_duration_ms(self._store.get(name))) is not None:
-            group.starts_ms |= dict.fromkeys(created, max(0, self._view.local_partitions.wall_ms() - duration_ms))
+            group.starts_ms |= dict.fromkeys(created, max(0, self._node.wall_ms() - duration_ms))
         for topic, start_ms in list(group.starts_ms.items()):
             if topic in self._store.queue_groups(name):
                 request = queue_pb2.SeekGroupRequest(topic=topic, group=name)

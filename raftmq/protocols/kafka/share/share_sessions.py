@@ -18,7 +18,7 @@ from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_task_failure
-from raftmq.node.replica.local_replicas import LocalReplicas
+from raftmq.node.client_context import Leadership
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.session import KafkaSession
@@ -107,8 +107,8 @@ class ShareSession:
 class ShareSessions:
     """The share sessions of a node, which count against its memory budget."""
 
-    def __init__(self, replicas: LocalReplicas, budget: MemoryBudget) -> None:
-        self._replicas = replicas
+    def __init__(self, leadership: Leadership, budget: MemoryBudget) -> None:
+        self._leadership = leadership
         self._budget = budget
         self._sessions: dict[tuple[str, str, str], ShareSession] = {}
         self._bytes = 0
@@ -207,7 +207,7 @@ class ShareSessions:
     def _release_if_leadership_lost(self) -> None:
         """Release the records of terms that this node no longer leads. This runs while any records are held."""
         self._leader_check_timer = None
-        led_term = self._replicas.led_term
+        led_term = self._leadership.led_term
         for share in self._sessions.values():
             held = share.acquired.items()
             if gone := [

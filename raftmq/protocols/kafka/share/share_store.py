@@ -19,9 +19,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
 from raftmq.core.metadata.share_groups import ShareGroupConfig, ShareGroupSet, queue_groups_of, share_group
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, NotFound, NotReady, PermissionDenied, UnknownTopic
-from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.node.controller.share_groups import compare_and_set_group
+from raftmq.node.client_context import NodeAccess, settings_to_proto
 from raftmq.protocols.kafka.session import KafkaSession
 from raftmq.protocols.kafka.share import share_configs
 from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, LOCK_DURATION
@@ -47,13 +45,13 @@ def check_name(name: str) -> None:
 class ShareGroupStore:
     """Reads this node's metadata, and changes it through the controller. All methods can raise RaftmqError."""
 
-    def __init__(self, view: MetadataView, lock_ms: int) -> None:
-        self._view = view
+    def __init__(self, node: NodeAccess, lock_ms: int) -> None:
+        self._node = node
         self._default_configs = share_configs.DEFAULTS | {LOCK_DURATION: str(lock_ms)}
 
     @property
     def image(self) -> MetadataImage:
-        return self._view.image
+        return self._node.cluster.image
 
     def get(self, name: str) -> ShareGroupSet:
         return share_group(self.image, name)
@@ -82,14 +80,14 @@ class ShareGroupStore:
 
     async def refresh(self) -> None:
         """Wait until this node's metadata has all changes that were committed before this call."""
-        if not await self._view.controller.catch_up(CHANGE_WITHIN_MS):
+        if not await self._node.cluster.catch_up(CHANGE_WITHIN_MS):
             raise NotReady("this node cannot confirm the state of share groups: the controller is unreachable")
 
     async def _update_with_retries(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
         for _ in range(CHANGE_ATTEMPTS):
             current = self.get(name)
             change = change_of(current)
-            if await compare_and_set_group(self._view.controller, current, *change, CHANGE_WITHIN_MS):
+            if await self._node.compare_and_set_share_group(current, *change, CHANGE_WITHIN_MS):
                 return change
         raise NotReady(f"other requests keep changing share group {name}: try again")
 
@@ -107,7 +105,7 @@ class ShareGroupStore:
 
         def change_of(current: ShareGroupSet) -> _Change:
             added = [topic for topic in topics if self.topic(topic)]
-            missing = [topic for topic in added if self._view.controller.queue_groups.find_group(topic, name) is None]
+            missing = [topic for topic in added if self._node.find_queue_group(topic, name) is None]
             names = tuple(sorted({*queue_groups_of(self.image, current), *added}))
             group = replace(current, exists=True, topics=names, idle_ms=0)
             return group, {topic: self._initial_settings(group, topic, session) for topic in missing}
@@ -120,7 +118,7 @@ class ShareGroupStore:
         if not (destination := settings.dead_letter_topic):
             return settings
         try:
-            if (authorizer := session.calls.authorizer) is not None:
+            if (authorizer := session.node.authorizer) is not None:
                 user = Caller.user(group.dead_letter_user)
                 rights = authorizer.permissions.allowed_operations
                 may_read = rights(user, Resource.TOPIC, topic) & Operation.READ
@@ -150,7 +148,7 @@ class ShareGroupStore:
 
     async def try_replace(self, current: ShareGroupSet, group: ShareGroupSet) -> bool:
         """Replace the record of a share group, and return False if it is no longer `current`."""
-        return await compare_and_set_group(self._view.controller, current, group, {}, CHANGE_WITHIN_MS)
+        return await self._node.compare_and_set_share_group(current, group, {}, CHANGE_WITHIN_MS)
 
     # -- configs -----------------------------------------------------------------------------------------------------
 
@@ -176,7 +174,7 @@ class ShareGroupStore:
             share_configs.check(config, value)
         await self.refresh()
         if request.settings.dead_letter_topic:
-            self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
+            self._node.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
 
         def change_of(current: ShareGroupSet) -> _Change:
             values = sorted({**share_configs.explicit_configs(current), **changes}.items())

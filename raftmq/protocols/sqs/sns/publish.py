@@ -24,11 +24,9 @@ from raftmq.core.metadata.exchanges import ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownTopic
-from raftmq.node.broker.exchange_routing import Headers
-from raftmq.node.broker.publish import TOPICS_MAX
+from raftmq.node.client_context import CALL_MS, TOPICS_MAX, Headers
 from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.protocols import privileged_calls
-from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.sqs import record_mapping, request_parameters, send_message
 from raftmq.protocols.sqs.attributes import GROUP, Queue, find_queue
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
@@ -119,7 +117,7 @@ async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequenc
         await session.charge_request(rpc_methods.PUBLISH, size)
     image = context.cluster.image
     routes = [
-        context.view.routing.route(image.exchanges, topic.name, "", _routing_headers(message)) for message in messages
+        context.node.routing.route(image.exchanges, topic.name, "", _routing_headers(message)) for message in messages
     ]
     ways = [(message, _bindings_by_queue(route)) for message, (route, _) in zip(messages, routes, strict=True)]
     transient = [(message, queues) for message, (_, queues) in zip(messages, routes, strict=True) if queues]
@@ -131,7 +129,7 @@ async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequenc
     deduplicates = bool(transient) or (bool(limited) and len(chosen) > 1)
 
     async def deliver(queue: str) -> SqsError | None:
-        async with CopyReservation(context.calls.budget, size):
+        async with CopyReservation(context.node.budget, size):
             return await _deliver_to_queue(session, topic, _queue(image, queue), chosen[queue].values(), deduplicates)
 
     for names in (sorted(limited), [name for name in chosen if name not in limited]):
@@ -139,7 +137,7 @@ async def _fan_out(session: SqsSession, topic: ExchangeRecord, messages: Sequenc
             if failure is not None:
                 raise failure
     for message, queues in transient:  # they come last, because they cannot deduplicate
-        await context.view.routing.deliver(queues, topic.name, "", [_to_amqp_record(message)], CALL_MS)
+        await context.node.routing.deliver(queues, topic.name, "", [_to_amqp_record(message)], CALL_MS)
 
 
 def _has_depth_limit(image: MetadataImage, name: str) -> bool:

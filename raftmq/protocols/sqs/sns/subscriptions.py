@@ -13,7 +13,7 @@ from dataclasses import replace
 from raftmq.common import rpc_methods
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord
 from raftmq.errors import NotReady, UnknownBinding, UnknownExchange, UnknownTopic
-from raftmq.node.broker.exchanges import binding_to_proto
+from raftmq.node.client_context import binding_to_proto
 from raftmq.protocols.sqs import request_parameters
 from raftmq.protocols.sqs.attributes import ACCOUNT, find_queue, name_in_arn
 from raftmq.protocols.sqs.errors import format_value

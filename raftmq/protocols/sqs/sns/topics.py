@@ -56,7 +56,7 @@ async def describable_topics(session: SqsSession) -> list[ExchangeRecord]:
     await session.catch_up()
     if not session.context.cluster.was_current():
         raise NotReady("this node has not yet received the current list of topics from the controller")
-    sees = session.calls.visibility_filter(session.caller)
+    sees = session.sees
     exchanges = session.context.cluster.image.exchanges
     return [
         exchange for exchange in exchanges.values() if is_topic(exchange) and sees(Resource.EXCHANGE, exchange.name)

@@ -39,8 +39,8 @@ from raftmq.node.replica_events import NodeEvents
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.node.wiring import NodeCore
-from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import FrontEnd
+from raftmq.server.front_ends import FrontEnds
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
 from raftmq.testing.sim.world.memory_store import Disk, MemoryStore
 from raftmq.testing.sim.world.network import Stream

@@ -12,13 +12,13 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.client_context import ClientContext
 from raftmq.node.queues import lease_grace
 from raftmq.node.queues.maintenance import COMMIT_NOTICE_MS
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, Scheduler
 from raftmq.protocols.amqp.declarations import LEASE_MS
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queues.leased_delivery import ACK_INTERVAL_MS, FLOW_MS
-from raftmq.protocols.client_context import ClientContext
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
 from tests.support.protocols.simulated import front_end_cluster

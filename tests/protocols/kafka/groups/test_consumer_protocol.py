@@ -15,7 +15,6 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.core.consumer_groups.types import Assignor
 from raftmq.errors import LeadershipLost, NoLeader
-from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.groups.classic_coordinator import ClassicGroupHandlers
 from raftmq.protocols.kafka.groups.classic_group import State
@@ -31,7 +30,7 @@ from raftmq.protocols.kafka.share.share_store import ShareGroupStore
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.v1 import groups_pb2
 from tests.node.broker.cluster import ORDERS, Node, running
-from tests.node.broker.fakes import FakeQueues, FakeTransactions, image_of, topic_record
+from tests.node.broker.fakes import FakeTransactions, image_of, topic_record
 from tests.support.broker.group_service import commit, committed, join, lead
 
 pytestmark = pytest.mark.extended
@@ -44,19 +43,19 @@ class Clients:
     """Sends the requests of Kafka clients to one node, and returns the responses."""
 
     def __init__(self, node: Node) -> None:
-        view = MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues())
-        coordinators = GroupCoordinators(view, node.coordinator)
-        self.find = FindCoordinatorHandler(view, lambda number: ("host", number)).find_coordinator
+        access = node.access
+        coordinators = GroupCoordinators(access)
+        self.find = FindCoordinatorHandler(access, lambda number: ("host", number)).find_coordinator
         classic = ClassicGroupHandlers(coordinators)
         self.classic = classic
         self.members = ConsumerHeartbeatHandler(coordinators, classic)
         self.offsets = OffsetHandlers(coordinators, classic)
-        store = ShareGroupStore(view, 30_000)
-        share = ShareAdminHandlers(view, ShareMemberHandlers(view, coordinators, classic, store), store)
+        store = ShareGroupStore(access, 30_000)
+        share = ShareAdminHandlers(access, ShareMemberHandlers(access, coordinators, classic, store), store)
         self.tools = GroupAdminHandlers(coordinators, classic, self.members, share)
         self.coordinators = coordinators
         self.node = node
-        self.session = KafkaSession(node.calls, CallCounts(), "10.0.0.1", client_id="client")
+        self.session = KafkaSession(node.access, CallCounts(), "10.0.0.1", client_id="client")
 
     async def beat(self, member: str, epoch: int = 0, owned: list[int] | None = None, **values: Any) -> SimpleNamespace:
         """A heartbeat, with all of a member's settings at epoch 0."""

@@ -14,9 +14,9 @@ from raftmq.common import rpc_methods
 from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import KeyRequired, RaftmqError
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
+from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.partition.leader.append import Ack, Acks
-from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.v1 import types_pb2
@@ -193,7 +193,7 @@ def test_local_produce_fast_path_appends_rejects_keyless_compacted_records_and_s
 ) -> None:
     core = cluster.sim.node_cores[0]
     counts = CallCounts()
-    client = ClientContext(core.dispatcher, counts)
+    client = ClientContext(core.access, counts)
     checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)
 
     async def append(topic: str, records: Any, partition: int = 0) -> Ack | RaftmqError | None:

@@ -17,7 +17,7 @@ from tests.node.broker.cluster import running
 async def test_init_producer_id_returns_a_new_id_when_the_producer_epoch_is_exhausted() -> None:
     async with running(1) as (node,):
         handlers = TransactionHandlers()
-        session = KafkaSession(node.calls, CallCounts(), "host")
+        session = KafkaSession(node.access, CallCounts(), "host")
         answers = []
         for producer, epoch in ((-1, -1), (7, PRODUCER_EPOCH_MAX - 1), (7, PRODUCER_EPOCH_MAX)):
             request = SimpleNamespace(transactional_id=None, producer_id=producer, producer_epoch=epoch)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -23,6 +24,7 @@ from raftmq.errors import (
     UnknownTransaction,
 )
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.client_context import NodeAccess
 from raftmq.protocols.kafka.admin.transaction_admin import OPEN, TransactionAdminHandlers
 from raftmq.protocols.kafka.produce.transactions import TransactionHandlers
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
@@ -139,7 +141,7 @@ def tools() -> TransactionAdminHandlers:
     host: Any = FakeHost(1, {1: 1, 5: 1, 6: 2, 7: 1, 8: 2})
     cluster: Any = FakeCluster(1, image)
     queues: Any = FakeQueues()
-    return TransactionAdminHandlers(MetadataView(host.replicas, host, cluster, queues))
+    return TransactionAdminHandlers(NodeAccess(MetadataView(host.replicas, host, cluster, queues), MagicMock(), None))
 
 
 def listing(number: int, producer: int = 7, epoch: int = 3, state: int = OPEN) -> Any:

@@ -79,13 +79,10 @@ class FrontEnds:
     def _build_kafka(self) -> KafkaFrontEnd:
         from raftmq.protocols.kafka.server import KafkaFrontEnd
 
-        node_core = self._node_core
         return KafkaFrontEnd(
             self._config,
-            node_core.view,
-            node_core.dispatcher,
+            self._node_core.access,
             self._counts,
-            coordinator=node_core.coordinator,
             address_of=self._kafka_address,
             connections_max=self._connections_max,
         )
@@ -102,9 +99,7 @@ class FrontEnds:
         from raftmq.protocols.amqp.shared_state import AmqpContext
 
         node_core = self._node_core
-        context = AmqpContext(
-            self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_reachable
-        )
+        context = AmqpContext(self._config.cluster, node_core.access, self._counts, node_core.forward, is_reachable)
         amqp = AmqpFrontEnd(context, self._connections_max)
         node_core.view.temporary_queues = amqp.node.queues.list_transient
         node_core.activity.queues.transient.read = amqp.node.queues.sample_transient
@@ -120,6 +115,6 @@ class FrontEnds:
         from raftmq.protocols.sqs.shared_state import SqsContext
 
         node_core = self._node_core
-        context = SqsContext(self._config.cluster, node_core.view, node_core.dispatcher, self._counts)
+        context = SqsContext(self._config.cluster, node_core.access, self._counts)
         self._background_tasks.append(MoveTaskRunner(context).run)
         return SqsFrontEnd(context, self._connections_max)

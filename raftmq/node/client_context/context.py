@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import ANONYMOUS, NODE, Caller
 from raftmq.common.ids import GroupId
 from raftmq.common.rpc import AnyMethod, Method
@@ -31,13 +32,12 @@ from raftmq.errors import (
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.broker.security.redaction import redact_error
+from raftmq.node.client_context.node_access import NodeAccess
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.partition.leader.append import Ack, Done
-from raftmq.protocols.privileged_calls import PrivilegedMethods
 
 CALL_MS = 15_000
 """The timeout of a call for which the client's request gives none."""
@@ -59,6 +59,14 @@ def should_retry(method: AnyMethod, error: RaftmqError) -> bool:
     return isinstance(error, Unavailable | NotLeader | DeadlineExceeded)
 
 
+class PrivilegedMethods:
+    """The broker methods that a front end may call with the node's permissions, instead of the client's, for one
+    purpose."""
+
+    def __init__(self, *methods: AnyMethod) -> None:
+        self.methods = frozenset(methods)
+
+
 class ClientContext:
     """A client's address and principal, and its calls into the broker. Each protocol's session extends this class.
 
@@ -74,13 +82,14 @@ class ClientContext:
 
     def __init__(
         self,
-        calls: CallDispatcher,
+        node: NodeAccess,
         counts: CallCounts,
         host: str = "",
         caller: Caller = ANONYMOUS,
         leaders: LeaderWatch | None = None,
     ) -> None:
-        self.calls = calls
+        self.node = node
+        self._calls = node._dispatcher
         self.counts = counts
         self.host = host
         """The client's IP address."""
@@ -92,12 +101,12 @@ class ClientContext:
     @property
     def is_admitted(self) -> bool:
         """Whether the client may do anything besides authenticating."""
-        return self.calls.is_admitted(self.caller)
+        return self._calls.is_admitted(self.caller)
 
     def authorize[RequestT: Message](self, method: Method[RequestT, Any], request: RequestT) -> None:
         """Raise the RaftmqError with which the broker would deny this call, without making the call."""
         try:
-            self.calls.check(method, request, self.caller)
+            self._calls.check(method, request, self.caller)
         except UnknownQueueGroup:
             self._deny_hidden_queue_group(request)
             raise
@@ -129,9 +138,14 @@ class ClientContext:
                 field="group",
             )
 
+    @property
+    def sees(self) -> Sees:
+        """Like ``may_see``, for many names at once."""
+        return self._calls.visibility_filter(self.caller)
+
     def may_see(self, resource: Resource, name: str) -> bool:
         """Return whether the client may know that this resource exists."""
-        return self.calls.visibility_filter(self.caller)(resource, name)
+        return self.sees(resource, name)
 
     def with_node_permissions(self, grant: PrivilegedMethods) -> Self:
         """Return a copy of this context that calls the broker methods listed in `grant` with the node's permissions
@@ -157,21 +171,21 @@ class ClientContext:
     @property
     def is_subject_to_quota(self) -> bool:
         """Whether a quota may apply to this client's calls."""
-        return self.calls.quotas.active and self.has_quota
+        return self._calls.quotas.active and self.has_quota
 
     async def wait_for_quota(self, method: AnyMethod, within_s: float) -> bool:
         """Wait until the client's quotas allow a request, and return True. Return False after `within_s`."""
-        return await self.calls.quotas.wait_for_quota(self.quota_principal, method, within_s=within_s)
+        return await self._calls.quotas.wait_for_quota(self.quota_principal, method, within_s=within_s)
 
     async def charge_request(self, method: AnyMethod, size: int, within_s: float = QUOTA_WAIT_S) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_subject_to_quota`
         first. Raises QuotaExceeded after `within_s`.
         """
         await self.wait_for_quota(method, within_s)
-        self.calls.quotas.admit(self.quota_principal, method, size)
+        self._calls.quotas.admit(self.quota_principal, method, size)
 
     def charge_response(self, method: AnyMethod, size: int) -> None:
-        self.calls.quotas.charge_response(self.quota_principal, method, size)
+        self._calls.quotas.charge_response(self.quota_principal, method, size)
 
     @property
     def is_closing(self) -> bool:
@@ -205,7 +219,7 @@ class ClientContext:
         if is_metered:
             await self.charge_request(method, request.ByteSize(), quota_wait_s)
             if method.fetches:
-                self.calls.quotas.limit_read(self.quota_principal, request)
+                self._calls.quotas.limit_read(self.quota_principal, request)
         context = CallContext.for_new_call(max(within_ms, 1), self.caller, wait_for_leader=patient)
         call = (
             self._call_with_retries(method, request, context, group)
@@ -242,7 +256,7 @@ class ClientContext:
         before this returns or in the middle of a Raft round, so ``done`` must only record the result.
         """
         method = rpc_methods.PRODUCE
-        calls = self.calls
+        calls = self._calls
         records = append.records
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         is_metered = self.is_subject_to_quota
@@ -251,9 +265,7 @@ class ClientContext:
 
         def on_result(result: Ack | RaftmqError) -> None:
             self.counts.add(method.path, "OK" if isinstance(result, Ack) else result.reason)
-            done(
-                redact_error(result, calls.visibility_filter(self.caller)) if isinstance(result, QueueFull) else result
-            )
+            done(redact_error(result, self.sees) if isinstance(result, QueueFull) else result)
 
         try:
             if not calls.begin_append(append, self.caller, on_result):
@@ -270,7 +282,7 @@ class ClientContext:
         self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]
     ) -> Awaitable[T]:
         """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""
-        authorizer = self.calls.authorizer
+        authorizer = self._calls.authorizer
         if authorizer is None or not method.is_administrative:
             return operation
         caller = self.caller if self._grant is None else self._elevated_from
@@ -284,7 +296,7 @@ class ClientContext:
         group: GroupId | None,
         on_routed: Callable[[], None] | None = None,
     ) -> Awaitable[ResponseT]:
-        call = self.calls.call(method, request, context, on_routed)
+        call = self._calls.call(method, request, context, on_routed)
         if group is None:
             return call
         assert self._leader_watch is not None, "a context whose calls name a group watches the leaders"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
+import tomllib
 from collections.abc import Awaitable
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,8 +16,8 @@ from raftmq import errors, protocols
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE, Caller
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.protocols import client_context, privileged_calls
-from raftmq.protocols.client_context import ClientContext
+from raftmq.node.client_context import ClientContext, context
+from raftmq.protocols import privileged_calls
 from raftmq.v1 import admin_pb2, broker_pb2
 
 ANN = Caller.user("ann")
@@ -46,13 +48,13 @@ class FakeBroker:
 
 
 def client_of(broker: Any) -> ClientContext:
-    return ClientContext(broker, broker, "10.0.0.1", ANN)
+    return ClientContext(SimpleNamespace(_dispatcher=broker), broker, "10.0.0.1", ANN)
 
 
 async def test_protocol_handler_call_is_retried_in_a_failover_but_counted_and_audited_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(client_context, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(context, "RETRY_PAUSE_S", 0)
     kinds = (errors.NoLeader, errors.NotLeader, errors.DeadlineExceeded, errors.NotEnoughReplicas)
     broker = FakeBroker(*(kind("not now") for kind in kinds))
     await client_of(broker).call(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(), 600_000, retry=True)
@@ -86,11 +88,20 @@ async def test_privileged_call_on_a_clients_behalf_allows_only_listed_rpcs_and_i
     assert (broker.callers, broker.audited, client.caller) == ([NODE], [ANN], ANN)
 
 
-def test_protocol_handlers_reach_the_rpc_dispatcher_and_node_privileges_through_a_single_module() -> None:
+def test_protocol_handlers_never_use_the_dispatcher_or_the_privileges_of_the_node_directly() -> None:
     root = Path(protocols.__file__).parent
     found = [
         path
         for path in root.rglob("*.py")
-        if re.search(r"import .*\bNODE\b|callers\.NODE|calls\.call\(", path.read_text("utf-8"))
+        if re.search(r"import .*\bNODE\b|callers\.NODE|\._dispatcher|\._calls\.", path.read_text("utf-8"))
     ]
-    assert found == [root / "client_context.py"]
+    assert found == []
+
+
+def test_import_contract_of_the_front_ends_names_every_other_part_of_the_node() -> None:
+    root = Path(protocols.__file__).parents[2]
+    contracts = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (contract,) = (found for found in contracts if found.get("source_modules") == ["raftmq.protocols"])
+    parts = {module.name for module in pkgutil.iter_modules([str(root / "raftmq/node")])}
+    allowed = {"client_context", "net", "scheduling", "background_tasks"}
+    assert set(contract["forbidden_modules"]) == {f"raftmq.node.{name}" for name in parts - allowed}
