@@ -39,15 +39,15 @@ def test_all_replicas_compact_to_the_same_latest_record_per_key(world: World) ->
     (row,) = rows
     assert row is not None
     end = world.group(leader).machine.next_offset
-    assert row.before == end - 5, "the newest batch stays in the log"
+    assert row.before == end
     assert row.records <= 21
     assert row.deletions_before == 0
     world.run(60_000 + 2 * TRIM_INTERVAL)
     assert settled(world)
     (row,) = {table.check(number) for number in world.nodes}
     assert row is not None
-    assert row.deletions_before == end - 5, "deletions go although nothing new was written"
-    assert all(value for offset, (_, value) in table.read(leader).items() if offset < end - 5)
+    assert row.deletions_before == end, "deletions go although nothing new was written"
+    assert all(value for _, value in table.read(leader).values())
 
 
 def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(world: World) -> None:
@@ -107,7 +107,9 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
     assert begins > 20
     world.compact(CompactionSettings(min_lag_ms=10**9))
     table.transact((b"1", b"aborted"), commit=False)
-    fill(table, leader, Random(4), 10)
+    fill(table, leader, Random(4), 9)
+    world.run(4 * TRIM_INTERVAL)
+    fill(table, leader, Random(5), 1)
 
     def parts(first: int) -> list[SnapshotPart]:
         return list(world._parts(world.nodes[leader], SnapshotFetch(GROUP, leader, LogIndex(first))))
@@ -119,7 +121,7 @@ def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_abo
         world.run(5)
     last = received[-1]
     assert isinstance(last, SnapshotEntries)
-    world.compact(CompactionSettings())
+    world.compact(CompactionSettings(min_lag_ms=4 * TRIM_INTERVAL))  # all but the last batch
     world.run(2 * TRIM_INTERVAL)
     assert begins < world.group(leader).row.raft_start <= last.entries[-1].index
     assert not list(world.group(leader).machine.transactions)  # type: ignore[union-attr]
