@@ -115,6 +115,7 @@ async def test_rabbitmq_import_skips_a_policy_that_would_delete_existing_message
     export["policies"] = [policy("short", "^(mails|texts)$", {"max-length": 1})]
     report = (await run("rabbitmq import - --json", json.dumps(export).encode())).document
     assert any(one["names"] == ["for mails"] and "existing messages" in one["why"] for one in report["left_out"])
+    assert any("policy short could delete existing messages" in one["why"] for one in report["changed"])
     assert (await run("policy list --json")).document == []
     limits = {one["topic"]: one["settings"]["max_depth_records"] for one in (await run("queue list --json")).document}
     assert (limits["mails"], limits["texts"]) == (0, 1)

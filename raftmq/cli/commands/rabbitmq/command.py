@@ -15,10 +15,8 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, Work, YesOption, client_command
 from raftmq.cli.commands.rabbitmq import amqp_consumer, definitions, vhost_selection
-from raftmq.cli.commands.rabbitmq.access_import import import_access
 from raftmq.cli.commands.rabbitmq.import_run import KINDS, ImportResult, ImportRun
 from raftmq.cli.commands.rabbitmq.message_transfer import QueueTransfer
-from raftmq.cli.commands.rabbitmq.topology_import import import_topology
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input.options import build_read_options
 from raftmq.cli.removal_prompts import confirm_if_counted
@@ -74,6 +72,10 @@ async def import_definitions(
     Everything that is skipped is listed. The import is safe to repeat, and never removes anything. If an object already
     exists with different settings, the rest is created and the exit code is 4.
     """
+    # These load parts of the node, which 'move' does not need.
+    from raftmq.cli.commands.rabbitmq.access_import import import_access
+    from raftmq.cli.commands.rabbitmq.topology_import import import_topology
+
     exported = definitions.read(file, build_read_options(encoding).encoding)
     vhosts = vhost_selection.select_vhosts(exported, vhost, into)
     async with target.client() as client:
