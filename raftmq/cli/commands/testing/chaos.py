@@ -9,14 +9,14 @@ import random
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from enum import IntEnum
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NoReturn
 
 import typer
 from rich.console import Group
@@ -71,6 +71,10 @@ Exit codes:
 """
 _EXIT = {level: ChaosExitCode[level.name] for level in RunOutcome}
 
+DirectoryOption = Annotated[
+    Path | None,
+    typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
+]
 JunitOption = Annotated[
     Path | None,
     typer.Option(
@@ -162,10 +166,7 @@ def run_experiment(
         float | None,
         duration_option("--duration", "How long to run the workload with faults.", unit="s", low=1, whole=False),
     ] = None,
-    directory: Annotated[
-        Path | None,
-        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
-    ] = None,
+    directory: DirectoryOption = None,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -212,9 +213,7 @@ def run_experiment(
         if problem := proxies.why_misconfigured():
             raise CommandError(problem, code=ExitCode.USAGE)
         chosen = seed if seed is not None else random.randrange(1_000_000)
-        folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
-        if folder.exists():
-            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+        folder = _choose_folder(plan.name, directory)
         view = ProgressView(output.notices, f"{plan.name}: {plan.shows}")
         settings = Settings(
             folder,
@@ -242,21 +241,13 @@ def run_experiment(
 
 
 @app.command("failover", epilog=EXITS_HELP)
-def run_failover(
-    directory: Annotated[
-        Path | None,
-        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
-    ] = None,
-) -> None:
+def run_failover(directory: DirectoryOption = None) -> None:
     """Test mirror failover: mirror a cluster over an 80 ms link, kill the source, and check the promoted copy."""
 
     async def command() -> None:
         if missing := proxies.why_missing():
-            output.print_error(f"UNAVAILABLE: {missing}")
-            raise typer.Exit(ChaosExitCode.UNAVAILABLE)
-        folder = directory or RUNS / f"failover-{datetime.now():%Y%m%d-%H%M%S}"
-        if folder.exists():
-            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+            _exit_as_unavailable(missing)
+        folder = _choose_folder("failover", directory)
         try:
             history = await mirror_failover.run(folder, sys.executable, LocalCluster, output.print_notice)
         except TimeoutError:
@@ -264,31 +255,19 @@ def run_failover(
                 "FAIL: the mirror failover experiment timed out before it finished",
                 hint=f"the experiment's logs are in {folder}",
             ) from None
-        violations = history.violations()
         is_valid = history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
-        if violations:
-            result = ChaosExitCode.FAIL
-        elif is_valid:
-            result = ChaosExitCode.PASS
-        else:
-            result = ChaosExitCode.INVALID
-        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
-        raise typer.Exit(result)
+        _exit_with_verdict(history.summary(), history.violations(), is_valid=is_valid)
 
     run(command)
 
 
 @app.command("restore", epilog=EXITS_HELP)
-def run_restore(
-    directory: Annotated[
-        Path | None,
-        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
-    ] = None,
-) -> None:
+def run_restore(directory: DirectoryOption = None) -> None:
     """Test continuous backup: delete all disks under load, and restore the cluster from the bucket alone."""
 
     async def command() -> None:
-        weed, folder = _prepare_bucket_run("restore", directory)
+        weed = _find_seaweedfs()
+        folder = _choose_folder("restore", directory)
         try:
             history = await bucket_restore.run(
                 folder.absolute(), sys.executable, weed, LocalCluster, output.print_notice
@@ -298,60 +277,62 @@ def run_restore(
                 f"FAIL: {str(error) or 'the restore experiment timed out before it finished'}",
                 hint=f"the experiment's logs are in {folder}",
             ) from None
-        violations = history.violations()
-        is_valid = history.committed and history.acknowledged
-        if violations:
-            result = ChaosExitCode.FAIL
-        elif is_valid:
-            result = ChaosExitCode.PASS
-        else:
-            result = ChaosExitCode.INVALID
-        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
-        raise typer.Exit(result)
+        is_valid = bool(history.committed and history.acknowledged)
+        _exit_with_verdict(history.summary(), history.violations(), is_valid=is_valid)
 
     run(command)
 
 
 @app.command("tiering", epilog=EXITS_HELP)
-def run_tiering(
-    directory: Annotated[
-        Path | None,
-        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
-    ] = None,
-) -> None:
+def run_tiering(directory: DirectoryOption = None) -> None:
     """Test tiered storage: let the object store hang while clients produce, read old records and drain a queue."""
 
     async def command() -> None:
-        weed, folder = _prepare_bucket_run("tiering", directory)
+        weed = _find_seaweedfs()
+        folder = _choose_folder("tiering", directory)
         try:
             history = await hanging_store.run(folder.absolute(), weed, LocalCluster, output.print_notice)
         except TimeoutError:
             raise CommandError(
                 "FAIL: the tiering experiment timed out before it finished", hint=f"its logs are in {folder}"
             ) from None
-        violations = history.violations()
-        is_valid = history.was_blocked and history.produced_in_hang
-        if violations:
-            result = ChaosExitCode.FAIL
-        elif is_valid:
-            result = ChaosExitCode.PASS
-        else:
-            result = ChaosExitCode.INVALID
-        output.print_text("\n".join([f"{result.name}: {history.summary()}", *violations]))
-        raise typer.Exit(result)
+        is_valid = bool(history.was_blocked and history.produced_in_hang)
+        _exit_with_verdict(history.summary(), history.violations(), is_valid=is_valid)
 
     run(command)
 
 
-def _prepare_bucket_run(name: str, directory: Path | None) -> tuple[str, Path]:
-    """Return SeaweedFS's program and the folder for an experiment that needs a bucket."""
-    if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
-        output.print_error(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
-        raise typer.Exit(ChaosExitCode.UNAVAILABLE)
+def _find_seaweedfs() -> str:
+    """Return SeaweedFS's program, or exit if this machine cannot run an experiment that needs a bucket."""
+    if (weed := seaweedfs.find_weed()) is None:
+        _exit_as_unavailable(seaweedfs.NOT_INSTALLED)
+    if find_spec("obstore") is None:
+        _exit_as_unavailable("the s3 extra is not installed")
+    return weed
+
+
+def _choose_folder(name: str, directory: Path | None) -> Path:
+    """Return the folder for the files of a run. Raises CommandError if it exists."""
     folder = directory or RUNS / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
     if folder.exists():
         raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
-    return weed, folder
+    return folder
+
+
+def _exit_as_unavailable(reason: str) -> NoReturn:
+    output.print_error(f"UNAVAILABLE: {reason}")
+    raise typer.Exit(ChaosExitCode.UNAVAILABLE)
+
+
+def _exit_with_verdict(description: str, violations: Sequence[str], *, is_valid: bool) -> NoReturn:
+    if violations:
+        result = ChaosExitCode.FAIL
+    elif is_valid:
+        result = ChaosExitCode.PASS
+    else:
+        result = ChaosExitCode.INVALID
+    output.print_text("\n".join([f"{result.name}: {description}", *violations]))
+    raise typer.Exit(result)
 
 
 @app.command("check", epilog=EXITS_HELP)
