@@ -220,6 +220,45 @@ async def test_rabbitmq_move_preserves_bodies_properties_and_routing_keys(
     assert (await command(*old_to_new(cluster))).out == "moved 0 messages\n"
 
 
+async def test_rabbitmq_move_stores_the_same_record_as_the_amqp_listener(
+    cluster: LocalCluster, command: Command
+) -> None:
+    properties = PROPERTIES | {"headers": {"first": 1, "raftmq-key": "ann", "last": True}}
+    async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
+        for queue in ("old", "twin", "new@here"):
+            await client.declare(queue)
+        for queue in ("old", "twin"):
+            await client.bind(queue, "amq.fanout")
+        await client.publish("a.key", b"keyed", exchange="amq.fanout", **properties)
+        assert (await command(*old_to_new(cluster))).code == OK
+        [moved], [twin] = [await admin.queues.receive(topic, "amqp", 1) for topic in ("new_x40_here", "twin")]
+        assert (moved.key, moved.headers) == (b"ann", twin.headers)
+
+
+async def test_a_dead_letter_that_rabbitmq_move_has_moved_is_unchanged_and_can_be_moved_back(
+    cluster: LocalCluster, command: Command
+) -> None:
+    async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
+        for queue in ("old", "twin"):
+            await client.declare(queue)
+            await client.bind(queue, "amq.fanout")
+        await client.declare("jobs", x_dead_letter_exchange="amq.fanout")
+        await client.declare("new@here")
+        await client.publish("jobs", b"first", b"second")
+        for _ in range(2):
+            client.send(Basic.Reject((await client.get("jobs", no_ack=False)).tag, requeue=False))
+
+        async def are_dead() -> bool:
+            return await client.count("old") == await client.count("twin") == 2
+
+        await until(are_dead)
+        await client.bind("new@here", "amq.fanout")
+        assert (await command(*old_to_new(cluster))).code == OK
+        assert (await client.get("new@here")).written == (await client.get("twin")).written
+        assert (await admin.queues.move_back("new_x40_here", "amqp")).moved == 1
+        assert await client.drain("jobs") == [b"second"]
+
+
 async def test_rabbitmq_move_leaves_messages_it_cannot_store_in_the_source_queue(
     cluster: LocalCluster, command: Command
 ) -> None:

@@ -19,6 +19,7 @@ from raftmq.client.producing.producer import Producer
 from raftmq.client.types import RecordReceipt
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
+from raftmq.core.records.headers import DEATH_VALID_IN, LAST_DEATH_QUEUE
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.records.record_mapping import record_parts
@@ -33,16 +34,18 @@ TRICKLE_S = 2.0
 """How long a stop waits for a pause in a queue that is empty but keeps receiving messages."""
 
 
-def record_of(delivery: SourceDelivery, queue: Declaration | None, now_ms: int) -> NewRecord:
-    """Convert a delivery to a record. `queue` is None if the topic was not declared as an AMQP queue.
+def record_of(delivery: SourceDelivery, topic: str, queue: Declaration | None, now_ms: int) -> NewRecord:
+    """Convert a delivery to a record of `topic`. `queue` is None if the topic was not declared as an AMQP queue.
 
-    The message's TTL restarts, because AMQP does not report how much of it is left. The record has the legacy
-    format, which clusters of every version can read. Raises AmqpError.
+    The message's TTL restarts, because AMQP does not report how much of it is left. Raises AmqpError.
     """
     envelope = Envelope(delivery.route, delivery.properties)
-    (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(envelope, b"", is_legacy=True))).records
+    if LAST_DEATH_QUEUE in envelope.headers and DEATH_VALID_IN not in envelope.headers:
+        envelope = envelope.with_changes(headers={DEATH_VALID_IN: topic})  # so that it can be moved back
+    (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(envelope, b""))).records
     return NewRecord(
         delivery.body,
+        key=record.key if record.HasField("key") else None,
         headers=[(header.name, header.value) for header in record.headers],
         timestamp_ms=record.timestamp_ms or None,
         expires_at_ms=0 if envelope.ttl_ms is None else now_ms + (envelope.ttl_ms or AT_ONCE_MS),
@@ -122,9 +125,10 @@ class QueueTransfer:
         now_ms = self.now_ms()
         try:
             for delivery in deliveries:
-                record = record_of(delivery, self.queue, now_ms)
+                record = record_of(delivery, self.producer.topic, self.queue, now_ms)
                 receipt = await self.producer.enqueue(
                     record.value,
+                    record.key,
                     headers=record.headers,
                     timestamp_ms=record.timestamp_ms,
                     expires_at_ms=record.expires_at_ms,
