@@ -4,9 +4,7 @@ A run of this workload is called a *pair run*, because its seed draws at least o
 
 ``feature_catalog``    the list of features, and the pairs that raftmq rejects
 ``feature_selection``  draws the features of a seed
-``client_history``     what clients asked for, and what they were told
 ``shared_state``       the state that the clients of a run share
-``producers``          clients that write, with and without transactions
 ``consumers``          queue workers and members of a consumer group
 ``admin_operations``   what an operator does: add partitions, recreate the topic, move replicas, take a backup
 ``committed_logs``     the committed logs of the topic, including removed records and deleted topics

@@ -13,8 +13,8 @@ from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 from raftmq.node.backup.job import BackupJob
+from raftmq.testing.sim.models.keyed_records import Request
 from raftmq.testing.sim.pairs import continuous_backup, policies
-from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.feature_catalog import (
     ADDED_PARTITIONS,
     BACKUP,

@@ -16,7 +16,7 @@ from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.node.backup.late_batches import FILLER
-from raftmq.testing.sim.pairs.client_history import Message, write_id_from_headers
+from raftmq.testing.sim.models.keyed_records import Message, write_id_from_headers
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs, hidden_entries
 from raftmq.v1 import types_pb2

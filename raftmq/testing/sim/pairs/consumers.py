@@ -18,7 +18,7 @@ from raftmq.client.types import ConsumedRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError
 from raftmq.testing.clients.group_member import set_member_id_factory
-from raftmq.testing.sim.pairs.client_history import (
+from raftmq.testing.sim.models.keyed_records import (
     AckOrCommit,
     Delivery,
     Message,
@@ -27,8 +27,8 @@ from raftmq.testing.sim.pairs.client_history import (
 )
 from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTIONS
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
-from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
 from raftmq.testing.sim.pairs.shared_state import Context
+from raftmq.testing.sim.workloads.keyed_writer import RESULT_KEY, Writer
 from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.v1 import queue_pb2
 

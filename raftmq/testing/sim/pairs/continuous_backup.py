@@ -14,7 +14,7 @@ from raftmq.node.backup.bucket.encoding import Key
 from raftmq.node.backup.bucket.objects import ChainObjects
 from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.object_store.interface import StoreUnavailable
-from raftmq.testing.sim.pairs.client_history import Request
+from raftmq.testing.sim.models.keyed_records import Request
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults

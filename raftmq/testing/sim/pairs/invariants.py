@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 from raftmq.testing.history.history import NEVER, Outcome
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.pairs.client_history import AckOrCommit, Message, Write
+from raftmq.testing.sim.models.keyed_records import AckOrCommit, Message, Write
 from raftmq.testing.sim.pairs.committed_logs import StoredMessage, TopicLogs, first_committed_offsets
 from raftmq.testing.sim.pairs.feature_catalog import (
     COMPACT,
@@ -25,8 +25,8 @@ from raftmq.testing.sim.pairs.feature_catalog import (
     SIZE_RETENTION,
 )
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME
-from raftmq.testing.sim.pairs.producers import BATCH_RECORDS_MAX, BURST_RECORDS
 from raftmq.testing.sim.pairs.shared_state import Context
+from raftmq.testing.sim.workloads.keyed_writer import BATCH_RECORDS_MAX, BURST_RECORDS
 
 FAST_CLOCK_FAULTS = ("clock_rate", "clock_jump", "wall_jump")
 

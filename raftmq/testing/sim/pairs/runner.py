@@ -21,20 +21,20 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants import Violated
+from raftmq.testing.sim.models.keyed_records import Request
 from raftmq.testing.sim.pairs import feature_catalog, policies, tiering
 from raftmq.testing.sim.pairs.admin_operations import Operator
-from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import Member, RawRpcQueueWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC, PairPlan
 from raftmq.testing.sim.pairs.invariants import Checks, FinalRead
 from raftmq.testing.sim.pairs.mirror import MirrorRun
 from raftmq.testing.sim.pairs.moving_messages import MovingMessages
-from raftmq.testing.sim.pairs.producers import Writer
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.pairs.stream_consumer import StreamConsumer
+from raftmq.testing.sim.workloads.keyed_writer import Writer
 from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process

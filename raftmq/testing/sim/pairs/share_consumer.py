@@ -13,7 +13,7 @@ from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import reader, writer
 from raftmq.protocols.kafka.wire.message_schemas import APIS
-from raftmq.testing.sim.pairs.client_history import AckOrCommit, Delivery, Message, write_id_from_headers
+from raftmq.testing.sim.models.keyed_records import AckOrCommit, Delivery, Message, write_id_from_headers
 from raftmq.testing.sim.pairs.consumers import RETRY_PAUSE_S, WAIT_MS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context

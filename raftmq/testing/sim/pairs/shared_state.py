@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from raftmq.errors import InternalError, RaftmqError
 from raftmq.settings import QueueSettings
-from raftmq.testing.sim.pairs.client_history import RequestHistory
+from raftmq.testing.sim.models.keyed_records import RequestHistory
 from raftmq.testing.sim.pairs.feature_catalog import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
 from raftmq.testing.sim.pairs.feature_selection import PairPlan
 from raftmq.testing.sim.world.cluster import SimCluster

@@ -12,7 +12,7 @@ from raftmq.protocols.amqp.streams.stream_arguments import FIRST, OFFSET
 from raftmq.protocols.amqp.wire import methods
 from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE, Envelope
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.pairs.client_history import ID_HEADER
+from raftmq.testing.sim.models.keyed_records import ID_HEADER
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.invariants import FinalRead

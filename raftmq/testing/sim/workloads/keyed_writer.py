@@ -13,7 +13,7 @@ from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.clients.producer import Abort, track_send
 from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.pairs.client_history import Position, Request, Write
+from raftmq.testing.sim.models.keyed_records import Position, Request, Write
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
