@@ -30,7 +30,8 @@ from raftmq.testing.sim.faults.injector import Faults
 from raftmq.testing.sim.faults.membership_changes import Members
 from raftmq.testing.sim.invariants import FinalState, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
-from raftmq.testing.sim.models.client_history import Answer, OperationRecorder, Partition, partition_name
+from raftmq.testing.sim.models.client_history import OperationRecorder, Partition, partition_name
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.pairs.runner import PairRun
 from raftmq.testing.sim.progress.runner import ProgressRun
 from raftmq.testing.sim.scenarios.retention_scenario import records

@@ -13,7 +13,8 @@ from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.testing.sim.invariants.base import FinalState, Invariant, ReplicaObservation
-from raftmq.testing.sim.models.client_history import Answer, Operation, TopicChange
+from raftmq.testing.sim.models.client_history import Operation, TopicChange
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.scenarios.retention_scenario import CommittedLogs
 from raftmq.testing.sim.world.node import NodeProcess
 

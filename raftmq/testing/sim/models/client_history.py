@@ -8,18 +8,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from enum import Enum
 from hashlib import blake2b
 from typing import Literal, NamedTuple
 
 from raftmq.client.types import Acks, ConsumedRecord, PartitionOffsets, RecordReceipt
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
+from raftmq.errors import InternalError, OffsetOutOfRange, Outcome, RaftmqError
 from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import (
-    NEVER,
     History,
     OffsetBoundsResponse,
     Queue,
@@ -29,6 +28,8 @@ from raftmq.testing.history.history import (
 )
 from raftmq.testing.history.history import Outcome as Sure
 from raftmq.testing.history.properties.log_integrity import fingerprints
+from raftmq.testing.sim.models.keyed_records import AckOrCommit, Delivery, Message, PerMessageLease, Write
+from raftmq.testing.sim.models.requests import Answer, Request
 from raftmq.testing.sim.scenarios.retention_scenario import records
 from raftmq.v1 import types_pb2
 
@@ -40,29 +41,13 @@ class Partition(NamedTuple):
     number: int
 
 
-class Answer(Enum):
-    """The outcome of an operation as its client knows it."""
-
-    PENDING = "pending"
-    OK = "ok"
-    FAILED = "failed"
-    UNKNOWN = "unknown"
-
-    @classmethod
-    def from_error(cls, error: BaseException) -> Answer:
-        return cls.FAILED if outcome_of(error) is Sure.FAIL else cls.UNKNOWN
-
-
 @dataclass(slots=True)
-class Send:
+class Send(Request):
     value: bytes
     partition: Partition
     acks: Acks
     client: str
     """The sender. Records of one client must keep their order."""
-    invoked: int
-    returned: int = NEVER
-    answer: Answer = Answer.PENDING
     offset: int | None = None
     epoch: int = 0
     log_index: int = 0
@@ -115,13 +100,12 @@ class PublishedResults:
 
 
 @dataclass(slots=True)
-class ClientTransaction:
+class ClientTransaction(Request):
     """A transaction as its client sees it."""
 
     name: str
-    producer: tuple[int, int]
-    """The producer id and epoch."""
-    outcome: Sure = Sure.FAIL
+    producer: tuple[int, int] = 0, 0
+    """The producer id and epoch. Only clients that make their own calls know them, and fill in the next fields."""
     sends: list[tuple[Send, RecordReceipt | None]] = field(default_factory=list)
     """The sends of the transaction, each with its receipt if it was acknowledged."""
     acknowledged: dict[tuple[Partition, int], bool] = field(default_factory=dict)
@@ -180,6 +164,13 @@ class OperationRecorder:
         """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
         self.keyed_reads: list[KeyedRead] = []
         self.table: dict[bytes, bytes] | None = None
+        self.writes: list[Write] = []
+        """The records with keys, indexed by id. The next three fields hold what consumers did with them."""
+        self.deliveries: list[Delivery] = []
+        self.completions: list[AckOrCommit] = []
+        self.leases: list[PerMessageLease] = []
+        self.recreations: list[Request] = []
+        """Each lasts from the first attempt to delete the topic of `writes` until the new topic exists."""
         self.counts: Counter[str] = Counter()
         self._numbers_by_value: dict[bytes, int] = {}
         self._consumer_positions: dict[tuple[str, Partition], tuple[int, int]] = {}
@@ -193,6 +184,16 @@ class OperationRecorder:
         self._last_time = max(self._clock(), self._last_time + 1)
         return self._last_time
 
+    @contextmanager
+    def tolerating_errors(self) -> Iterator[None]:
+        """Count and suppress the errors that faults and a deleted topic can cause."""
+        try:
+            yield
+        except InternalError:
+            raise
+        except RaftmqError as error:
+            self.counts[f"pair client {error.reason}"] += 1
+
     # -- records -----------------------------------------------------------------------------------------------------
 
     def begin_send(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
@@ -202,13 +203,13 @@ class OperationRecorder:
         """
         assert value not in self.sends, "values are unique"
         client = client or f"client of {value.decode()}"
-        send = self.sends[value] = Send(value, partition, acks, client, self.next_unique_time())
+        send = self.sends[value] = Send(value, partition, acks, client, invoked=self.next_unique_time())
         return send
 
     def note_send_succeeded(self, send: Send, receipt: RecordReceipt) -> None:
-        send.answer, send.offset, send.epoch = Answer.OK, receipt.offset, receipt.leader_epoch
+        send.note_success(self.next_unique_time())
+        send.offset, send.epoch = receipt.offset, receipt.leader_epoch
         send.log_index, send.replicas = receipt.batch.log_index, receipt.replicas
-        send.returned = self.next_unique_time()
         self.counts["records acknowledged"] += 1
         if receipt.duplicate:
             self.counts["duplicates answered"] += 1
@@ -220,7 +221,7 @@ class OperationRecorder:
 
     def note_send_failed(self, send: Send, error: BaseException) -> None:
         """Record that a send returned an error, as either a certain failure or an unknown outcome."""
-        send.answer, send.returned = Answer.from_error(error), self.next_unique_time()
+        send.note_failure(self.next_unique_time(), error)
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
         send.reason = error.reason if isinstance(error, RaftmqError) else repr(error)
         self.counts[f"records {send.answer.value}"] += 1
@@ -270,6 +271,29 @@ class OperationRecorder:
             yield send.value + repr(answer).encode()
         yield self._polled_records_hash.digest()
         yield repr(sorted(self.counts.items())).encode()
+
+    # -- records with keys -------------------------------------------------------------------------------------------
+
+    def begin_write(self, key: bytes, *, is_tombstone: bool = False, transaction: int | None = None) -> Write:
+        number = len(self.writes)
+        value = None if is_tombstone else b"value %d" % number
+        write = Write(invoked=self.next_unique_time(), id=number, key=key, value=value, transaction=transaction)
+        self.writes.append(write)
+        return write
+
+    def write_outcome(self, write: Write) -> Sure:
+        return write.outcome if write.transaction is None else self.transactions[write.transaction].outcome
+
+    def begin_completion(self, group: str, message: Message, transaction: int | None = None) -> AckOrCommit:
+        completion = AckOrCommit(invoked=self.next_unique_time(), group=group, message=message, transaction=transaction)
+        self.completions.append(completion)
+        return completion
+
+    def restore(self, original: OperationRecorder, backup: Request) -> None:
+        """Begin the history of a cluster that is restored from `backup`. Deliveries and leases promise nothing here."""
+        self.writes = [write.as_of_backup(backup) for write in original.writes]
+        self.transactions = [transaction.as_of_backup(backup) for transaction in original.transactions]
+        self.completions = [completion.as_of_backup(backup) for completion in original.completions]
 
     # -- questions ---------------------------------------------------------------------------------------------------
 

@@ -1,17 +1,16 @@
-"""Records the clients' requests and responses in a simulation that combines broker features on one topic.
+"""The operations on records that have a key and an id.
 
-Times are microseconds of virtual time.
+Unlike a ``Send``, such a record may be a tombstone, its partition is not known in advance, and compaction or the
+deletion of its topic may remove it. Times are microseconds of virtual time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftmq import errors
-from raftmq.testing.clients.outcomes import outcome_of
-from raftmq.testing.history.history import NEVER, Outcome
+from raftmq.testing.sim.models.requests import Request
 
 ID_HEADER = "id"
 """Every record has a unique id in this header, because a tombstone has no value to identify it by."""
@@ -39,22 +38,6 @@ def write_id_from_headers(headers: Iterable[tuple[str, bytes]]) -> int:
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Request:
-    """A client request that changes state. Its outcome is INFO (unknown) until the client learns it."""
-
-    invoked: int
-    returned: int = NEVER
-    outcome: Outcome = Outcome.INFO
-
-    def note_success(self, now: int) -> None:
-        self.returned = now
-        self.outcome = Outcome.OK
-
-    def note_failure(self, now: int, error: errors.RaftmqError) -> None:
-        self.returned, self.outcome = now, outcome_of(error)
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
 class Write(Request):
     """A request to write one record. Within a transaction, only the transaction's outcome counts."""
 
@@ -62,7 +45,7 @@ class Write(Request):
     key: bytes
     value: bytes | None
     transaction: int | None = None
-    """An index into `RequestHistory.transactions`."""
+    """An index into `OperationRecorder.transactions`."""
     receipt: Position | None = None
 
     @property
@@ -97,41 +80,3 @@ class PerMessageLease(NamedTuple):
 
     delivery: Delivery
     until: int
-
-
-@dataclass(slots=True)
-class RequestHistory:
-    writes: list[Write] = field(default_factory=list)
-    """Indexed by id."""
-    transactions: list[Request] = field(default_factory=list)
-    completions: list[AckOrCommit] = field(default_factory=list)
-    deliveries: list[Delivery] = field(default_factory=list)
-    leases: list[PerMessageLease] = field(default_factory=list)
-    recreations: list[Request] = field(default_factory=list)
-    """Each lasts from the first attempt to delete the topic until the new topic exists."""
-
-    def write(self, now: int, key: bytes, *, is_tombstone: bool = False, transaction: int | None = None) -> Write:
-        number = len(self.writes)
-        value = None if is_tombstone else b"value %d" % number
-        self.writes.append(Write(invoked=now, id=number, key=key, value=value, transaction=transaction))
-        return self.writes[-1]
-
-    def as_of_backup(self, backup: Request) -> RequestHistory:
-        """Return the history of client requests that a cluster restored from `backup` must be consistent with.
-
-        What was acknowledged before the backup began is in it. What was requested after the backup ended is not.
-        Anything in between may or may not be. Deliveries and leases promise nothing about the new cluster.
-        """
-
-        def rewound[R: Request](request: R) -> R:
-            if request.invoked > backup.returned:
-                return replace(request, outcome=Outcome.FAIL)
-            if request.outcome is Outcome.OK and request.returned > backup.invoked:
-                return replace(request, outcome=Outcome.INFO, returned=NEVER)
-            return request
-
-        return RequestHistory(
-            writes=[rewound(write) for write in self.writes],
-            transactions=[rewound(transaction) for transaction in self.transactions],
-            completions=[rewound(completion) for completion in self.completions],
-        )

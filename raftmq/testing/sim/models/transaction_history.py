@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import RaftmqError
-from raftmq.testing.history.history import NEVER, Outcome
-from raftmq.testing.sim.models.client_history import Answer, ClientTransaction, OperationRecorder, Send
+from raftmq.testing.history.history import NEVER
+from raftmq.testing.sim.models.client_history import ClientTransaction, OperationRecorder, Send
+from raftmq.testing.sim.models.requests import Answer
 
 
 @dataclass(slots=True, eq=False)
@@ -83,7 +84,10 @@ class TransactionHistory:
         )
 
     def begin_transaction(self, name: str, producer_id: int, epoch: int) -> ClientTransaction:
-        unit = ClientTransaction(f"{name}, {producer_id}/{epoch}", (producer_id, epoch))
+        now = self._oracle.next_unique_time()
+        unit = ClientTransaction(
+            f"{name}, {producer_id}/{epoch}", (producer_id, epoch), invoked=now, answer=Answer.FAILED
+        )
         self._oracle.transactions.append(unit)
         return unit
 
@@ -108,13 +112,13 @@ class TransactionHistory:
 
     def begin_commit(self, unit: ClientTransaction) -> None:
         """Record a commit request. From now on, the transaction may be committed whatever the response is."""
-        unit.outcome = Outcome.INFO
+        unit.answer = Answer.UNKNOWN
         for send, _ in unit.sends:
             send.answer = Answer.UNKNOWN
             send.reason = "the end is in doubt"
 
     def note_committed(self, unit: ClientTransaction) -> None:
-        unit.outcome = Outcome.OK
+        unit.note_success(self._oracle.next_unique_time())
         self.counts["transactions committed"] += 1
         for send, receipt in unit.sends:
             if receipt is not None:
@@ -122,7 +126,7 @@ class TransactionHistory:
 
     def note_aborted(self, unit: ClientTransaction) -> None:
         """Record that the transaction is certainly aborted."""
-        unit.outcome = Outcome.FAIL
+        unit.answer = Answer.FAILED
         self.counts["transactions aborted"] += 1
         for send, _ in unit.sends:
             send.answer = Answer.FAILED

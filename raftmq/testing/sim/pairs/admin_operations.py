@@ -13,7 +13,7 @@ from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 from raftmq.node.backup.job import BackupJob
-from raftmq.testing.sim.models.keyed_records import Request
+from raftmq.testing.sim.models.requests import Request
 from raftmq.testing.sim.pairs import continuous_backup, policies
 from raftmq.testing.sim.pairs.feature_catalog import (
     ADDED_PARTITIONS,
@@ -123,7 +123,7 @@ class Operator:
                 await task.client.admin.delete_topic(TOPIC, timeout_ms=5 * context.timeout_ms)
 
         recreation = Request(invoked=context.now())
-        context.journal.recreations.append(recreation)
+        context.oracle.recreations.append(recreation)
         await retry_until_done(delete)
         await self._create_topic(task)
         recreation.note_success(context.now())
@@ -133,7 +133,7 @@ class Operator:
         context = self._context
         rng = task.rng
         for _ in range(20):
-            with context.tolerating_errors():
+            with context.oracle.tolerating_errors():
                 topic = await task.client.admin.describe_topic(TOPIC, timeout_ms=context.timeout_ms)
                 partition = rng.choice(topic.partitions)
                 spare = [node for node in context.cluster.nodes if node not in partition.replicas]
@@ -152,7 +152,7 @@ class Operator:
         for attempt in count():
             backup = Request(invoked=context.now())
             directory = self._backup_directory(str(attempt))
-            with context.tolerating_errors():
+            with context.oracle.tolerating_errors():
                 taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
                     backup.note_success(context.now())

@@ -19,7 +19,6 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError
 from raftmq.testing.clients.group_member import set_member_id_factory
 from raftmq.testing.sim.models.keyed_records import (
-    AckOrCommit,
     Delivery,
     Message,
     PerMessageLease,
@@ -60,7 +59,7 @@ class RawRpcQueueWorker:
         while True:
             asked = context.now()
             messages = []
-            with context.tolerating_errors():
+            with context.oracle.tolerating_errors():
                 messages = (await self._call(rpc_methods.RECEIVE, request, WAIT_MS)).messages
             await asyncio.gather(*[self._handle_delivery(wire, asked) for wire in messages])
             if not messages:
@@ -72,10 +71,10 @@ class RawRpcQueueWorker:
         headers = [(header.name, header.value) for header in wire.record.headers]
         message = Message(write_id_from_headers(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
         delivery = Delivery(self._group, message, asked, context.now(), wire.attempt, wire.first_delivery_time_ms)
-        context.journal.deliveries.append(delivery)
+        context.oracle.deliveries.append(delivery)
         earlier, old_token = self._tokens.get((wire.partition, wire.offset), (message, b""))
         self._tokens[wire.partition, wire.offset] = message, wire.token
-        with context.tolerating_errors():
+        with context.oracle.tolerating_errors():
             if earlier != message:
                 # The topic was recreated. Leave the new message waiting, where a token of the old topic could take it.
                 await self._retry(wire.token)
@@ -100,7 +99,7 @@ class RawRpcQueueWorker:
         request = queue_pb2.ExtendRequest(tokens=[token], lease=to_duration(lease_ms), alone=True)
         await self._settle(rpc_methods.EXTEND, request)
         context.counts["per-message leases set"] += 1
-        context.journal.leases.append(PerMessageLease(delivery, asked + 1000 * lease_ms))
+        context.oracle.leases.append(PerMessageLease(delivery, asked + 1000 * lease_ms))
         if rng.random() < 0.5:
             await self._task.rest(rng.random() * lease_ms / 2000)
             await self._acknowledge(delivery.message, token)
@@ -110,8 +109,7 @@ class RawRpcQueueWorker:
 
     async def _acknowledge(self, message: Message, token: bytes) -> None:
         context = self._context
-        completion = AckOrCommit(invoked=context.now(), group=self._group, message=message)
-        context.journal.completions.append(completion)
+        completion = context.oracle.begin_completion(self._group, message)
         try:
             await self._settle(rpc_methods.ACK, queue_pb2.AckRequest(tokens=[token]))
         except RaftmqError as error:
@@ -139,14 +137,14 @@ async def work_in_transactions(context: Context, task: ClientTask, group: str) -
         await _record_completion_and_output(context, writer, group, message_of(message), transaction, number)
 
     while not task.should_stop():
-        with context.tolerating_errors():
+        with context.oracle.tolerating_errors():
             asked = context.now()
             async with task.client.queue(TOPIC, group, worker=task.name, prefetch=1, lease_ms=1_000) as worker:
                 while not task.should_stop():
                     if (message := await worker.get(WAIT_MS)) is None:
                         continue
                     first_ms = message.first_delivery_time_ms or 0
-                    context.journal.deliveries.append(
+                    context.oracle.deliveries.append(
                         Delivery(group, message_of(message), asked, context.now(), message.attempt, first_ms)
                     )
                     if message.key != RESULT_KEY:
@@ -160,8 +158,7 @@ async def _record_completion_and_output(
     context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
 ) -> None:
     """Record that a transaction acknowledges `message` or commits its offset, and write an output record for it."""
-    completion = AckOrCommit(invoked=context.now(), group=group, message=message, transaction=number)
-    context.journal.completions.append(completion)
+    context.oracle.begin_completion(group, message, number)
     await writer.send_output_record(transaction, number)
 
 
@@ -178,7 +175,7 @@ class Member:
         context = self._context
         task = self._task
         while True:
-            with context.tolerating_errors():
+            with context.oracle.tolerating_errors():
                 asked = context.now()
                 async with self._create_consumer() as consumer:
                     async for record in consumer:
@@ -199,7 +196,7 @@ class Member:
         context = self._context
         task = self._task
         message = message_of(record)
-        context.journal.deliveries.append(Delivery(CONSUMER_GROUP_NAME, message, asked, context.now()))
+        context.oracle.deliveries.append(Delivery(CONSUMER_GROUP_NAME, message, asked, context.now()))
         await task.rest(task.rng.choice((0.0, 0.0, 0.3)) * context.plan.pause_ms / 1000)
         may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.should_stop()
         if may_transact and task.rng.random() < 0.4:
@@ -207,7 +204,6 @@ class Member:
             if await self._writer.transaction(body, commits=task.rng.random() < 0.7, consumer=consumer):
                 return
         # The outcome of a failed commit stays unknown, because the next commit covers this record too.
-        completion = AckOrCommit(invoked=context.now(), group=CONSUMER_GROUP_NAME, message=message)
-        context.journal.completions.append(completion)
+        completion = context.oracle.begin_completion(CONSUMER_GROUP_NAME, message)
         await consumer.commit(record)
         completion.note_success(context.now())

@@ -14,7 +14,7 @@ from raftmq.node.backup.bucket.encoding import Key
 from raftmq.node.backup.bucket.objects import ChainObjects
 from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.object_store.interface import StoreUnavailable
-from raftmq.testing.sim.models.keyed_records import Request
+from raftmq.testing.sim.models.requests import Request
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
@@ -46,7 +46,7 @@ async def run(context: Context, task: ClientTask, directory: Path) -> Request:
         backup.full_every_ms = 0 if rng.random() < 0.1 else DAY_MS
         request = Request(invoked=context.now())
         taken = list[NewRestorePoint]()
-        with context.tolerating_errors(), suppress(StoreUnavailable):
+        with context.oracle.tolerating_errors(), suppress(StoreUnavailable):
             taken.append(await backup.take_restore_point())
             request.note_success(context.now())
             await backup.expire()

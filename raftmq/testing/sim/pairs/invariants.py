@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 from raftmq.testing.history.history import NEVER, Outcome
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.models.keyed_records import AckOrCommit, Message, Write
+from raftmq.testing.sim.models.keyed_records import AckOrCommit, Message
 from raftmq.testing.sim.pairs.committed_logs import StoredMessage, TopicLogs, first_committed_offsets
 from raftmq.testing.sim.pairs.feature_catalog import (
     COMPACT,
@@ -51,7 +51,7 @@ class Checks:
 
     def __init__(self, context: Context, live: TopicLogs, deleted: Sequence[TopicLogs], read: FinalRead) -> None:
         self._context = context
-        self._journal = context.journal
+        self._oracle = context.oracle
         self._live_topic_logs = live
         self._read = read
         self._newest_by_key = live.newest()
@@ -60,7 +60,7 @@ class Checks:
         self._deleted_topic_records = {record.message: record for logs in deleted for record in logs.records}
         self._deleted_topic_record_ids = {message.id for message in self._deleted_topic_records}
         self._committed_transactions = {
-            self._journal.writes[record.message.id].transaction for record in live.records if record.is_visible
+            self._oracle.writes[record.message.id].transaction for record in live.records if record.is_visible
         }
         """The transactions that have a visible record."""
         self._group_start_offsets = first_committed_offsets(context.cluster.checker.histories, live.topic.topic_id)
@@ -85,12 +85,12 @@ class Checks:
         """
         name = "P1 writes"
         copies = Counter(record.message.id for record in self._live_topic_logs.records)
-        recreated = max((recreation.returned for recreation in self._journal.recreations), default=NEVER)
-        for write in self._journal.writes:
+        recreated = max((recreation.returned for recreation in self._oracle.recreations), default=NEVER)
+        for write in self._oracle.writes:
             record = self._stored_records_by_id.get(write.id)
             if record is None:
                 is_deleted = write.id in self._deleted_topic_record_ids and write.invoked < recreated
-                is_promised = self._write_outcome(write) is Outcome.OK
+                is_promised = self._oracle.write_outcome(write) is Outcome.OK
                 _require(is_deleted or not is_promised, name, f"{write} was acknowledged and is not in the log")
                 continue
             _require(copies[write.id] == 1, name, f"{write} is stored {copies[write.id]} times")
@@ -104,11 +104,11 @@ class Checks:
 
     def _check_transactions(self) -> None:
         """P2: A transaction's records are all visible or all invisible, matching the outcome reported to its client."""
-        for write in self._journal.writes:
+        for write in self._oracle.writes:
             record = self._stored_records_by_id.get(write.id)
             if write.transaction is None or (record is None and write.id in self._deleted_topic_record_ids):
                 continue
-            outcome = self._write_outcome(write)
+            outcome = self._oracle.write_outcome(write)
             is_visible = record is not None and record.is_visible
             must_be_visible = (
                 write.transaction in self._committed_transactions if outcome is Outcome.INFO else outcome is Outcome.OK
@@ -159,10 +159,10 @@ class Checks:
         in the log, or one that it had acknowledged or committed before it sent the fetch request."""
         name = "P5 deliveries"
         completed: dict[tuple[str, Message], int] = {}
-        for completion in self._journal.completions:
+        for completion in self._oracle.completions:
             key = completion.group, completion.message
             completed[key] = min(completed.get(key, NEVER), self._completed_at(completion))
-        for delivery in self._journal.deliveries:
+        for delivery in self._oracle.deliveries:
             if delivery.message in self._deleted_topic_records:
                 continue
             _require(delivery.message in self._visible_messages, name, f"{delivery} is not a visible record of the log")
@@ -175,7 +175,7 @@ class Checks:
         name = "P6 completions"
         attempted = set[tuple[str, Message]]()
         transacted = Counter[tuple[str, Message]]()
-        for completion in self._journal.completions:
+        for completion in self._oracle.completions:
             key = completion.group, completion.message
             if completion.transaction is None:
                 if completion.outcome is not Outcome.FAIL:
@@ -211,7 +211,7 @@ class Checks:
         """
         name = "P7 timing"
         plan = self._context.cluster.plan
-        for delivery in self._journal.deliveries:
+        for delivery in self._oracle.deliveries:
             record = self._stored_records_by_id.get(delivery.message.id)
             if delivery.attempt and record is not None and record.message == delivery.message and record.deliver_at_ms:
                 self._context.counts["scheduled messages delivered"] += 1
@@ -220,20 +220,17 @@ class Checks:
                 )
         if any(step.kind in FAST_CLOCK_FAULTS for step in plan.steps):
             return
-        for held, until in self._journal.leases:
+        for held, until in self._oracle.leases:
             surely_until = until - (until - held.time) // 8
-            for delivery in self._journal.deliveries:
+            for delivery in self._oracle.deliveries:
                 is_later = delivery[:2] == held[:2] and delivery.attempt > held.attempt
                 _require(not is_later or delivery.time >= surely_until, name, f"{delivery} is leased until {until}")
-
-    def _write_outcome(self, write: Write) -> Outcome:
-        return write.outcome if write.transaction is None else self._journal.transactions[write.transaction].outcome
 
     def _completed_at(self, completion: AckOrCommit) -> int:
         """Return the time by which an acknowledgement or offset commit had certainly taken effect, or NEVER."""
         if completion.transaction is None:
             return completion.returned if completion.outcome is Outcome.OK else NEVER
-        transaction = self._journal.transactions[completion.transaction]
+        transaction = self._oracle.transactions[completion.transaction]
         return transaction.returned if transaction.outcome is Outcome.OK else NEVER
 
     def _is_compactable(self, record: StoredMessage) -> bool:
@@ -247,7 +244,7 @@ class Checks:
         """Return whether ``overflow=drop_oldest`` may have removed a record, even for a batch that was later lost."""
         partition = record.message.partition
         offset = record.message.offset
-        not_stored = len(self._journal.writes) - len(self._stored_records_by_id)
+        not_stored = len(self._oracle.writes) - len(self._stored_records_by_id)
         lost_batch = min(max(not_stored, BATCH_RECORDS_MAX), BURST_RECORDS)
         is_deep = self._live_topic_logs.ends[partition] + lost_batch - offset > DEPTH_RECORDS
         return DROP_OLDEST in self._context.features and is_deep and self._is_trimmed(record)

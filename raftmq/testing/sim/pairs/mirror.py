@@ -133,11 +133,11 @@ class MirrorRun:
         replicas = self._context.cluster.plan.replication_factor
         options = MirrorOptions([COPY], replication_factor=replicas, interval_s=INTERVAL_S, skip_deleted=True)
         try:
-            with self._context.tolerating_errors():
+            with self._context.oracle.tolerating_errors():
                 source = RenamingSource(client, self._context.cluster.checker.histories)
                 await Mirror(source, client, options, lambda _: None).run()
         except SourceChanged as error:
-            if not (self._context.journal.recreations or self._context.name_prefix):
+            if not (self._context.oracle.recreations or self._context.name_prefix):
                 raise Violated(f"P9 mirror: the source has not changed, but the mirror says: {error}") from None
             return True
         except MirrorError:
@@ -168,7 +168,7 @@ class MirrorRun:
         destination = Destination(task.client)
 
         async def is_complete() -> bool:
-            with self._context.tolerating_errors():
+            with self._context.oracle.tolerating_errors():
                 source = await client.admin.describe_topic(TOPIC)
                 copy = await client.admin.describe_topic(COPY)
                 is_current = copy.mirror_source.endswith(f"{client.cluster_id}, topic id {source.topic_id}")

@@ -56,7 +56,7 @@ class MovingMessages:
     async def keep_moving(self, task: ClientTask) -> None:
         queues = task.client.queues
         for step in count():
-            with self._context.tolerating_errors():
+            with self._context.oracle.tolerating_errors():
                 for topic in _VALUES:
                     for message in await queues.receive(topic, GROUP, task.rng.randint(1, MESSAGES)):
                         await queues.settle(topic, GROUP, [message.token], "park")

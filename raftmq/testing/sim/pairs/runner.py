@@ -21,7 +21,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.models.keyed_records import Request
+from raftmq.testing.sim.models.requests import Request
 from raftmq.testing.sim.pairs import feature_catalog, policies, tiering
 from raftmq.testing.sim.pairs.admin_operations import Operator
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
@@ -230,7 +230,7 @@ class PairRun:
     async def _poll_until(self, complaint: Callable[[], Awaitable[str]]) -> None:
         """Poll until `complaint` returns an empty string."""
         while True:
-            with self._context.tolerating_errors():
+            with self._context.oracle.tolerating_errors():
                 self._waiting_for = await complaint()
                 if not self._waiting_for:
                     return
@@ -300,8 +300,8 @@ class PairRun:
         context = self._context
         pause_ms = self._cluster.plan.seed % 2 * YEAR_MS
         cluster = restored_cluster(self._cluster, directory, context.plan.restored_nodes, pause_ms)
-        journal = context.journal.as_of_backup(backup)
-        run = PairRun(Context(cluster, context.plan, context.features, journal, "restored-", pause_ms))
+        cluster.checker.oracle.restore(context.oracle, backup)
+        run = PairRun(Context(cluster, context.plan, context.features, "restored-", pause_ms))
         try:
             cluster.start()
             if context.plan.moves_messages and not self._moving.has_given_up_records():
@@ -309,14 +309,15 @@ class PairRun:
             if not run._finish("lister", lambda task: _has_topic(task.client)):
                 overlaps = any(
                     recreation.invoked < backup.returned and backup.invoked < recreation.returned
-                    for recreation in context.journal.recreations
+                    for recreation in context.oracle.recreations
                 )
                 if overlaps:
                     return 0  # a backup leaves out a topic that is deleted or created while it runs
                 raise Violated("P1 writes: the topic is missing from the restored backup")
             run._start_clients()
             *_, live = run._drain_and_check(original)
-            return sum(journal.writes[record.message.id].invoked < backup.returned for record in live.visible)
+            writes = cluster.checker.oracle.writes
+            return sum(writes[record.message.id].invoked < backup.returned for record in live.visible)
         except AssertionError as error:
             raise type(error)(f"{error} (in the restored cluster)") from error
         finally:
@@ -340,10 +341,10 @@ class PairRun:
             counts["partitions above their retention size"] += sum(0 < limit < size for size in log.partition_bytes)
             for record in log.records:
                 counts["records in added partitions"] += record.message.partition >= context.plan.partitions
-                number = context.journal.writes[record.message.id].transaction
+                number = context.oracle.writes[record.message.id].transaction
                 if number is not None and record.is_visible:
                     counts["records of committed transactions"] += 1
-                elif number is not None and context.journal.transactions[number].outcome is Outcome.FAIL:
+                elif number is not None and context.oracle.transactions[number].outcome is Outcome.FAIL:
                     counts["records of aborted transactions"] += 1
 
 

@@ -13,7 +13,7 @@ from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.encoding import reader, writer
 from raftmq.protocols.kafka.wire.message_schemas import APIS
-from raftmq.testing.sim.models.keyed_records import AckOrCommit, Delivery, Message, write_id_from_headers
+from raftmq.testing.sim.models.keyed_records import Delivery, Message, write_id_from_headers
 from raftmq.testing.sim.pairs.consumers import RETRY_PAUSE_S, WAIT_MS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
@@ -66,7 +66,7 @@ class ShareConsumer:
             response = await self._call(ApiKey.SHARE_FETCH, share_session_epoch=epoch, topics=topics, **limits)
             messages = list(_messages_in_response(response))
             epoch = epoch + 1
-            context.journal.deliveries += [Delivery(self._group, message, asked, context.now()) for message in messages]
+            context.oracle.deliveries += [Delivery(self._group, message, asked, context.now()) for message in messages]
             if not messages or (not self._task.should_stop() and rng.random() < 0.1):
                 return
             for message in messages:
@@ -76,15 +76,13 @@ class ShareConsumer:
     async def _acknowledge(self, message: Message, topic_id: object, epoch: int) -> None:
         context = self._context
         accepts = self._task.should_stop() or self._task.rng.random() < 0.8
-        completion = AckOrCommit(invoked=context.now(), group=self._group, message=message)
-        if accepts:
-            context.journal.completions.append(completion)
+        completion = context.oracle.begin_completion(self._group, message) if accepts else None
         kind = AcknowledgeType.ACCEPT if accepts else AcknowledgeType.RELEASE
         batch = {"first_offset": message.offset, "last_offset": message.offset, "acknowledge_types": [kind]}
         partitions = [{"partition_index": message.partition, "acknowledgement_batches": [batch]}]
         topics = [{"topic_id": topic_id, "partitions": partitions}]
         response = await self._call(ApiKey.SHARE_ACKNOWLEDGE, share_session_epoch=epoch, topics=topics)
-        if accepts and not (response.error_code or response.responses[0].partitions[0].error_code):
+        if completion and not (response.error_code or response.responses[0].partitions[0].error_code):
             completion.note_success(context.now())
             context.counts["records accepted by a share consumer"] += 1
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
-from raftmq.errors import InternalError, RaftmqError
 from raftmq.settings import QueueSettings
-from raftmq.testing.sim.models.keyed_records import RequestHistory
+from raftmq.testing.sim.models.client_history import OperationRecorder
 from raftmq.testing.sim.pairs.feature_catalog import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
 from raftmq.testing.sim.pairs.feature_selection import PairPlan
 from raftmq.testing.sim.world.cluster import SimCluster
@@ -22,15 +19,18 @@ class Context:
     plan: PairPlan
     features: list[Feature]
     """The features of the plan, without those that the cluster has rejected."""
-    journal: RequestHistory = field(default_factory=RequestHistory)
     name_prefix: str = ""
     """Keeps the clients of a restored cluster from taking over, and so cleaning up, old transactional ids."""
     pause_ms: int = 0
     """The time that has passed between the backup and the restore of the cluster."""
 
     @property
+    def oracle(self) -> OperationRecorder:
+        return self.cluster.checker.oracle
+
+    @property
     def counts(self) -> Counter[str]:
-        return self.cluster.checker.oracle.counts
+        return self.oracle.counts
 
     @property
     def compacts(self) -> bool:
@@ -48,7 +48,7 @@ class Context:
 
     def now(self) -> int:
         """Return the virtual time in microseconds. No two calls return the same value."""
-        return self.cluster.checker.oracle.next_unique_time()
+        return self.oracle.next_unique_time()
 
     def wall_ms(self) -> int:
         """Return the virtual time of day, in milliseconds since the Unix epoch."""
@@ -67,13 +67,3 @@ class Context:
                     common, retention=retention, max_depth_records=depth, overflow=plan.overflow
                 )
         return groups
-
-    @contextmanager
-    def tolerating_errors(self) -> Iterator[None]:
-        """Count and suppress the errors that faults and a deleted topic can cause."""
-        try:
-            yield
-        except InternalError:
-            raise
-        except RaftmqError as error:
-            self.counts[f"pair client {error.reason}"] += 1

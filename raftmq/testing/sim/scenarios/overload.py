@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.ids import GroupId, Term
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.models.client_history import Answer
+from raftmq.testing.sim.models.requests import Answer
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.cluster import SimCluster

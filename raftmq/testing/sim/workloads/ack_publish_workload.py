@@ -22,7 +22,8 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import Outcome, Queue, Settlement
-from raftmq.testing.sim.models.client_history import Answer, Partition, PublishedResults, Send, partition_name
+from raftmq.testing.sim.models.client_history import Partition, PublishedResults, Send, partition_name
+from raftmq.testing.sim.models.requests import Answer
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.workloads.workload import ClientTask

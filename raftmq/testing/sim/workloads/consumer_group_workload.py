@@ -35,15 +35,14 @@ from raftmq.testing.clients.group_member import (
     simulate_process_pause,
     try_commit,
 )
-from raftmq.testing.history.history import Commit, Group, OffsetSpan, Outcome, PartitionOwnership, Read
-from raftmq.testing.sim.models.client_history import Answer, Partition, partition_name
+from raftmq.testing.history.history import Commit, Group, OffsetSpan, PartitionOwnership, Read
+from raftmq.testing.sim.models.client_history import Partition, partition_name
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, MemberLifetime, rack_of
 from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 from raftmq.v1 import groups_pb2
-
-OUTCOMES = {Answer.OK: Outcome.OK, Answer.FAILED: Outcome.FAIL, Answer.UNKNOWN: Outcome.INFO}
 
 
 @dataclass(slots=True)
@@ -115,7 +114,7 @@ class GroupHistory:
     def note_commit_result(self, commit: Commit, answer: Answer, reason: str = "") -> None:
         self.counts[f"group commits {answer.value}"] += 1
         self.note(commit.member, f"commits {commit.partition} {commit.offset}: {answer.value} {reason}")
-        commit.returned, commit.outcome = self.new_time(), OUTCOMES[answer]
+        commit.returned, commit.outcome = self.new_time(), answer.outcome
 
     # -- questions ---------------------------------------------------------------------------------------------------
 

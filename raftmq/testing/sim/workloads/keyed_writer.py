@@ -12,8 +12,9 @@ from raftmq.client.transactions.transaction import Transaction
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.clients.producer import Abort, track_send
-from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.models.keyed_records import Position, Request, Write
+from raftmq.testing.sim.models.client_history import ClientTransaction
+from raftmq.testing.sim.models.keyed_records import Position, Write
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
@@ -44,7 +45,7 @@ class Writer:
         """Send small batches until the task is stopped."""
         task = self._task
         while not task.should_stop():
-            with self._context.tolerating_errors():
+            with self._context.oracle.tolerating_errors():
                 async with self.producer() as producer:
                     while not task.should_stop():
                         await asyncio.wait([await self.send(producer, write) for write in self._draw_batch()])
@@ -77,11 +78,11 @@ class Writer:
         """Write new records to a partition until one is acknowledged."""
         context = self._context
         while True:
-            write = context.journal.write(context.now(), key, is_tombstone=is_tombstone)
-            with context.tolerating_errors():
+            write = context.oracle.begin_write(key, is_tombstone=is_tombstone)
+            with context.oracle.tolerating_errors():
                 async with self.producer() as producer:
                     await asyncio.wait([await self.send(producer, write, partition)])
-            if write.outcome is Outcome.OK:
+            if write.answer is Answer.OK:
                 return
             await asyncio.sleep(0.1)
 
@@ -115,10 +116,10 @@ class Writer:
         """Run `body` in a transaction, and add the outcome to the request history. Returns whether it began."""
         context = self._context
         has_begun = False
-        request = Request(invoked=context.now())
-        number = len(context.journal.transactions)
-        context.journal.transactions.append(request)
         name = f"{self._task.name}-{self._transactional_id_generation}"
+        request = ClientTransaction(name, invoked=context.now())
+        number = len(context.oracle.transactions)
+        context.oracle.transactions.append(request)
         try:
             async with self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS) as transaction:
                 has_begun = True
@@ -127,7 +128,7 @@ class Writer:
                     raise Abort
             request.note_success(context.now())
         except Abort:
-            request.outcome = Outcome.FAIL
+            request.answer = Answer.FAILED
         except RaftmqError as error:
             request.note_failure(context.now(), error)
             self._transactional_id_generation += isinstance(error, FencedProducer)
@@ -135,7 +136,7 @@ class Writer:
 
     async def send_output_record(self, transaction: Transaction, number: int) -> None:
         """Write an output record in a transaction that consumes a message, to reveal later whether it committed."""
-        write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
+        write = self._context.oracle.begin_write(RESULT_KEY, transaction=number)
         await self.send(transaction, write)
 
     def _draw_batch(self) -> list[Write]:
@@ -147,7 +148,7 @@ class Writer:
         rng = self._task.rng
         if DROP_OLDEST in context.features and rng.random() < BURST_SHARE:
             key = b"key %d" % rng.randrange(context.plan.keys)
-            return [context.journal.write(context.now(), key) for _ in range(BURST_RECORDS)]
+            return [context.oracle.begin_write(key) for _ in range(BURST_RECORDS)]
         return [self._draw_record() for _ in range(rng.randint(1, BATCH_RECORDS_MAX))]
 
     def _draw_record(self, transaction: int | None = None) -> Write:
@@ -155,7 +156,7 @@ class Writer:
         rng = self._task.rng
         key = b"key %d" % rng.randrange(context.plan.keys)
         is_tombstone = context.compacts and rng.random() < 0.3
-        return context.journal.write(context.now(), key, is_tombstone=is_tombstone, transaction=transaction)
+        return context.oracle.begin_write(key, is_tombstone=is_tombstone, transaction=transaction)
 
     async def _pause(self) -> None:
         await self._task.rest(self._task.rng.expovariate(1.0) * self._context.plan.pause_ms / 1000)

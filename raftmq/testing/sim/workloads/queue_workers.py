@@ -16,8 +16,8 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
-from raftmq.testing.sim.models.client_history import Answer
 from raftmq.testing.sim.models.queue_model import collect_dead_letters, replay_queue_outcomes, split_at_resets
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.scenarios.retention_scenario import FOREVER
 from raftmq.testing.sim.workloads import queue_workload
 from raftmq.testing.sim.workloads.queue_push import push_client

@@ -17,7 +17,8 @@ from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
-from raftmq.testing.sim.models.client_history import Answer, Partition, Send
+from raftmq.testing.sim.models.client_history import Partition, Send
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, types_pb2

@@ -16,7 +16,8 @@ from raftmq.testing.history.properties.groups import (
     group_owners,
     group_progress,
 )
-from raftmq.testing.sim.models.client_history import Answer, Partition
+from raftmq.testing.sim.models.client_history import Partition
+from raftmq.testing.sim.models.requests import Answer
 from raftmq.testing.sim.workloads.consumer_group_workload import GroupHistory
 
 P = Partition("t0", 0)
