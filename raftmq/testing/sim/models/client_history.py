@@ -160,9 +160,8 @@ class OperationRecorder:
         """When each worker began to close, by the name under which it held its leases."""
         self.results: list[PublishedResults] = []
         self.transactions: list[ClientTransaction] = []
-        self.keyed: list[KeyedRecord] = []
-        """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
         self.keyed_reads: list[KeyedRead] = []
+        """The reads of the compacted topic. The next field holds its final table."""
         self.table: dict[bytes, bytes] | None = None
         self.writes: list[Write] = []
         """The records with keys, indexed by id. The next three fields hold what consumers did with them."""
@@ -192,7 +191,7 @@ class OperationRecorder:
         except InternalError:
             raise
         except RaftmqError as error:
-            self.counts[f"pair client {error.reason}"] += 1
+            self.counts[f"tolerated {error.reason}"] += 1
 
     # -- records -----------------------------------------------------------------------------------------------------
 
@@ -283,6 +282,15 @@ class OperationRecorder:
 
     def write_outcome(self, write: Write) -> Sure:
         return write.outcome if write.transaction is None else self.transactions[write.transaction].outcome
+
+    @property
+    def keyed(self) -> list[KeyedRecord]:
+        """The acknowledged writes, at their offsets."""
+        return [
+            KeyedRecord(write.receipt.offset, write.key, write.value)
+            for write in self.writes
+            if write.receipt and write.receipt.offset is not None and self.write_outcome(write) is Sure.OK
+        ]
 
     def begin_completion(self, group: str, message: Message, transaction: int | None = None) -> AckOrCommit:
         completion = AckOrCommit(invoked=self.next_unique_time(), group=group, message=message, transaction=transaction)

@@ -130,7 +130,7 @@ class RawRpcQueueWorker:
 
 async def work_in_transactions(context: Context, task: ClientTask, group: str) -> None:
     """Acknowledge queue messages in transactions that also write an output record, until the task is stopped."""
-    writer = Writer(context, task)
+    writer = context.writer(task)
 
     async def body(message: QueueMessage, transaction: Transaction, number: int) -> None:
         await transaction.ack(message)
@@ -168,7 +168,7 @@ class Member:
     def __init__(self, context: Context, task: ClientTask) -> None:
         self._context = context
         self._task = task
-        self._writer = Writer(context, task)
+        self._writer = context.writer(task)
 
     async def run(self) -> None:
         """Read until the process is killed. After an error, and now and then without one, leave and join again."""

@@ -25,8 +25,8 @@ from raftmq.testing.sim.pairs.feature_catalog import (
     SIZE_RETENTION,
 )
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME
-from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workloads.keyed_writer import BATCH_RECORDS_MAX, BURST_RECORDS
+from raftmq.testing.sim.pairs.shared_state import BURST_RECORDS, Context
+from raftmq.testing.sim.workloads.keyed_writer import BATCH_RECORDS_MAX
 
 FAST_CLOCK_FAULTS = ("clock_rate", "clock_jump", "wall_jump")
 

@@ -34,7 +34,6 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.pairs.stream_consumer import StreamConsumer
-from raftmq.testing.sim.workloads.keyed_writer import Writer
 from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
@@ -138,7 +137,7 @@ class PairRun:
 
     def _start_clients(self) -> None:
         context = self._context
-        self._writer_tasks.append(self._spawn_client("producer", lambda task: Writer(context, task).produce()))
+        self._writer_tasks.append(self._spawn_client("producer", lambda task: context.writer(task).produce()))
         groups = list(context.queue_groups())
         for group in groups:
             self._spawn_client(f"worker {group}", partial(self._run_queue_worker, group))
@@ -151,7 +150,9 @@ class PairRun:
         if feature_catalog.STREAM in context.features:
             self._spawn_client("stream consumer", self._stream.run)
         if feature_catalog.TRANSACTIONS in context.features:
-            self._writer_tasks.append(self._spawn_client("transactor", lambda task: Writer(context, task).transact()))
+            self._writer_tasks.append(
+                self._spawn_client("transactor", lambda task: context.writer(task).transact(records_min=2))
+            )
             if groups:
                 group = groups[self._cluster.plan.seed % len(groups)]
                 self._writer_tasks.append(
@@ -206,7 +207,7 @@ class PairRun:
         finish."""
         context = self._context
         client = task.client
-        writer = Writer(self._context, task)
+        writer = context.writer(task)
         if feature_catalog.DEPTH_LIMIT in context.features and feature_catalog.TRANSACTIONS in context.features:
             await self._poll_until(partial(self._describe_backlog, client))
             await writer.write_aborted_records(0, feature_catalog.DEPTH_RECORDS - 1)

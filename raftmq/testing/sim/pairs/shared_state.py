@@ -7,10 +7,24 @@ from dataclasses import dataclass, replace
 
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.models.client_history import OperationRecorder
-from raftmq.testing.sim.pairs.feature_catalog import COMPACT, COMPACT_DELETE, DEPTH_LIMIT, DEPTH_RECORDS, Feature
-from raftmq.testing.sim.pairs.feature_selection import PairPlan
+from raftmq.testing.sim.pairs.feature_catalog import (
+    COMPACT,
+    COMPACT_DELETE,
+    DEPTH_LIMIT,
+    DEPTH_RECORDS,
+    DROP_OLDEST,
+    SCHEDULES,
+    Feature,
+)
+from raftmq.testing.sim.pairs.feature_selection import TOPIC, PairPlan
+from raftmq.testing.sim.workloads.keyed_writer import Writer, WriterPlan
+from raftmq.testing.sim.workloads.workload import ClientTask
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import WALL_START_MS
+
+BURST_RECORDS = DEPTH_RECORDS + 1
+"""A burst exceeds its partition's length limit. Without bursts, consumers and retention keep the partitions so short
+that almost no run drops a record."""
 
 
 @dataclass(slots=True)
@@ -53,6 +67,19 @@ class Context:
     def wall_ms(self) -> int:
         """Return the virtual time of day, in milliseconds since the Unix epoch."""
         return WALL_START_MS + self.cluster.agenda.now // 1000 + self.pause_ms
+
+    def writer(self, task: ClientTask) -> Writer:
+        plan = WriterPlan(
+            TOPIC,
+            self.plan.keys,
+            tombstone_share=0.3 if self.compacts else 0.0,
+            pause_ms=self.plan.pause_ms,
+            timeout_ms=self.timeout_ms,
+            transaction_timeout_ms=1_000,
+            burst_records=BURST_RECORDS if DROP_OLDEST in self.features else 0,
+            wall_ms=self.wall_ms if SCHEDULES in self.features else None,
+        )
+        return Writer(task, plan)
 
     def queue_groups(self) -> dict[str, QueueSettings]:
         """Return the settings of the topic's work queues by name. They never dead-letter or drop a message."""

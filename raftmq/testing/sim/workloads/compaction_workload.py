@@ -1,14 +1,11 @@
 """The workload for log compaction: a few keys are updated and deleted constantly while readers scan any replica.
 
-``invariants.compaction`` checks what the readers received. The records are not part of the client history, whose
-properties assume that a log loses only its prefix.
+``invariants.compaction`` checks what the readers received. The properties of ``Send`` do not apply, because they
+assume that a log loses only its prefix.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Sequence
-from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -16,8 +13,8 @@ from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.clients.producer import Abort
 from raftmq.testing.sim.models.client_history import KeyedRead, KeyedRecord
+from raftmq.testing.sim.workloads.keyed_writer import Writer, WriterPlan
 from raftmq.testing.sim.workloads.workload import ClientTask, retry_until_done
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2
@@ -76,7 +73,6 @@ class CompactionWorkload:
         self._cluster = cluster
         self._plan = plan
         self._oracle = cluster.checker.oracle
-        self._record_count = 0
 
     def create_topic(self, limit: int) -> None:
         """Create the topic, within `limit` microseconds."""
@@ -104,47 +100,19 @@ class CompactionWorkload:
 
     async def write(self, task: ClientTask) -> None:
         """Write updates and tombstones to the compacted topic until the run is over."""
-        while not task.should_stop():
-            with suppress(RaftmqError):
-                await (self._write_in_transaction(task) if self._plan.in_transactions else self._send(task))
-            await self._pause_randomly(task)
-
-    async def _send(self, task: ClientTask) -> None:
-        within_ms = 3 * self._cluster.plan.election_ms
-        async with task.client.producer(PRICES, delivery_timeout_ms=within_ms, request_timeout_ms=within_ms) as sender:
-            while not task.should_stop():
-                records = self._draw_records(task.rng)
-                receipts = await asyncio.gather(*[await sender.enqueue(value, key) for key, value in records])
-                self._record_acknowledged(records, [receipt.offset for receipt in receipts])
-                await self._pause_randomly(task)
-
-    async def _write_in_transaction(self, task: ClientTask) -> None:
-        records = self._draw_records(task.rng)
-        with suppress(Abort):
-            async with task.client.transaction(PRICES, timeout_ms=3_000) as transaction:
-                receipts = await asyncio.gather(*[await transaction.send(PRICES, value, key) for key, value in records])
-                if task.rng.random() < 0.3:
-                    await self._pause_randomly(task)
-                    raise Abort
-            self._record_acknowledged(records, [receipt.offset for receipt in receipts])
-
-    def _draw_records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
-        records: list[tuple[bytes, bytes | None]] = []
-        for _ in range(rng.randint(1, 4)):
-            self._record_count += 1
-            value = None if rng.random() < self._plan.deleted else b"%d" % self._record_count
-            records.append((b"key %d" % rng.randrange(self._plan.keys), value))
-        return records
-
-    def _record_acknowledged(
-        self, records: Sequence[tuple[bytes, bytes | None]], offsets: Sequence[int | None]
-    ) -> None:
-        for record, offset in zip(records, offsets, strict=True):
-            if offset is not None:
-                self._oracle.keyed.append(KeyedRecord(offset, *record))
-
-    async def _pause_randomly(self, task: ClientTask) -> None:
-        await task.rest(task.rng.expovariate(1.0) * self._plan.pause_ms / 1000)
+        plan = self._plan
+        writer = Writer(
+            task,
+            WriterPlan(
+                PRICES,
+                plan.keys,
+                tombstone_share=plan.deleted,
+                pause_ms=plan.pause_ms,
+                timeout_ms=self._cluster.plan.election_ms,
+                transaction_timeout_ms=3_000,
+            ),
+        )
+        await (writer.transact(records_min=1, pauses_before_abort=True) if plan.in_transactions else writer.produce())
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -160,7 +128,7 @@ class CompactionWorkload:
             except RaftmqError as error:
                 if not error.retriable and not isinstance(error, (NotFound, DataLoss)):
                     raise
-            await self._pause_randomly(task)
+            await task.rest(rng.expovariate(1.0) * self._plan.pause_ms / 1000)
 
     async def _fetch(self, channel: SimChannel, at: int, max_bytes: int) -> broker_pb2.FetchResponse:
         request = broker_pb2.FetchRequest(
