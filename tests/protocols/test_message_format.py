@@ -20,6 +20,7 @@ from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SQS_SEAL,
 from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, headers_of, pack_headers_as_json
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.records.header_values import from_record_header, to_record_header
+from raftmq.protocols.amqp.records.legacy_records import legacy_headers
 from raftmq.protocols.amqp.records.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
 from raftmq.protocols.amqp.records.record_mapping import (
     PROPERTIES_BYTES_MAX,
@@ -65,6 +66,10 @@ def published(sent: Envelope, body: bytes = b"body", **options: Any) -> types_pb
     (record,) = types_pb2.RecordSet.FromString(b"".join(record_parts(sent, body, **options))).records
     check_records([record])
     return record
+
+
+def stored(sent: Envelope, *, is_legacy: bool) -> types_pb2.Record:
+    return record_of(Message(b"body", None, legacy_headers(sent))) if is_legacy else published(sent)
 
 
 def edited(record: types_pb2.Record, changes: dict[str, bytes | None]) -> types_pb2.Record:
@@ -253,7 +258,7 @@ def test_amqp_properties_round_trip_byte_for_byte(entries: dict[str, bytes], pro
         encode_exchange_and_key("shop", ""),
         encode_properties({"headers": field_tables.join_entries(entries), **properties}),
     )
-    assert envelope_of(published(sent, is_legacy=is_legacy), "queue").whole == sent.whole
+    assert envelope_of(stored(sent, is_legacy=is_legacy), "queue").whole == sent.whole
 
 
 def test_amqp_table_and_array_headers_are_json_for_other_protocols() -> None:
@@ -294,7 +299,7 @@ def test_amqp_consumer_sees_headers_edited_by_another_protocol(is_legacy: bool) 
         {"card": "0000 1111", "tries": 1, "size": 2, "items": [1]}, content_type=b"text/xml", priority=b"\3"
     )
     changes = {"card": None, "tries": b"2", "size": b"large", "content-type": b"a/b", "raftmq-dead-letter-topic": b"t"}
-    record = edited(published(sent, is_legacy=is_legacy), changes)
+    record = edited(stored(sent, is_legacy=is_legacy), changes)
     record.key = b"customer"
     received = envelope_of(record, "queue")
     assert received.headers == {

@@ -1,8 +1,7 @@
 """The record format of AMQP messages before cluster version 13. This does no IO.
 
 The first header, "amqp", holds the whole envelope. The other headers repeat the routing key, some properties, and the
-message's headers that are strings or numbers. Nodes write this format until the cluster version has risen, and read it
-for as long as such records exist.
+message's headers that are strings or numbers. Nothing writes this format any more, but stored records may have it.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
 
 def legacy_headers(envelope: Envelope) -> list[Header]:
-    """Return the record headers that store an AMQP message's routing key and properties in the legacy record format."""
+    """Return the headers that a legacy record of this message has, unless another protocol has edited them."""
     properties = envelope.properties.items()
     return [
         (LEGACY_AMQP_ENVELOPE, envelope.whole),

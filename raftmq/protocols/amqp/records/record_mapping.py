@@ -84,7 +84,6 @@ def record_parts(
     expires_at_ms: int = 0,
     *,
     seals: HeaderSigner = NO_SEALS,
-    is_legacy: bool = False,
 ) -> tuple[bytes, bytes, bytes]:
     """Serialize an AMQP message as one record of the protobuf message ``RecordSet``, and return the parts to join.
 
@@ -97,9 +96,9 @@ def record_parts(
     Protobuf fields may come in any order, so the part that depends on the envelope is serialized once for all messages
     that share it.
     """
-    if envelope.as_record is None or envelope.as_record[0] != is_legacy:
-        envelope.as_record = is_legacy, _serialize_envelope(envelope, is_legacy)
-    rest = envelope.as_record[1]
+    if envelope.as_record is None:
+        envelope.as_record = _serialize_envelope(envelope)
+    rest = envelope.as_record
     if priority or deliver_at_ms or expires_at_ms:
         times = types_pb2.Record(priority=priority, deliver_at_ms=deliver_at_ms, expires_at_ms=expires_at_ms)
         rest += times.SerializeToString()
@@ -123,19 +122,16 @@ def record_key_of(envelope: Envelope) -> bytes | None:
     return None
 
 
-def _serialize_envelope(envelope: Envelope, is_legacy: bool) -> bytes:
+def _serialize_envelope(envelope: Envelope) -> bytes:
     properties = envelope.properties
-    if is_legacy:
-        written = _serialize_headers(legacy_headers(envelope))
-    else:
-        table_layout = None
-        written = b""
-        if (table := properties.get("headers")) is not None:
-            table_layout, written = _cached_table(table) if len(table) <= SMALL_BYTES else _convert_header_table(table)
-        layout = PropertiesLayout(envelope.raw_exchange, properties_without_own_header(properties), table_layout)
-        headers = [(LAYOUT, encode_layout(layout)), (ROUTING_KEY, envelope.raw_routing_key)]
-        headers += [(PROPERTY_HEADERS[name], value) for name, value in properties.items() if name in PROPERTY_HEADERS]
-        written = _serialize_headers(headers) + written
+    table_layout = None
+    written = b""
+    if (table := properties.get("headers")) is not None:
+        table_layout, written = _cached_table(table) if len(table) <= SMALL_BYTES else _convert_header_table(table)
+    layout = PropertiesLayout(envelope.raw_exchange, properties_without_own_header(properties), table_layout)
+    headers = [(LAYOUT, encode_layout(layout)), (ROUTING_KEY, envelope.raw_routing_key)]
+    headers += [(PROPERTY_HEADERS[name], value) for name, value in properties.items() if name in PROPERTY_HEADERS]
+    written = _serialize_headers(headers) + written
     if 0 < (timestamp_ms := int.from_bytes(properties.get("timestamp", b""), "big") * 1000) <= TIMESTAMP_MAX_MS:
         written += _TIMESTAMP + varint(timestamp_ms)
     return written

@@ -104,7 +104,7 @@ class Envelope:
         )
         self.priority = properties["priority"][0] if "priority" in properties else 0
         self.ttl_ms = _parse_expiration_ms(properties["expiration"]) if "expiration" in properties else None
-        self.as_record: tuple[bool, bytes] | None = None
+        self.as_record: bytes | None = None
         """A cache that belongs to the module ``record_mapping``."""
 
     @classmethod
