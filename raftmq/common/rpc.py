@@ -44,6 +44,8 @@ ITSELF = ""
 """Used in place of a field name when the list element is itself the name."""
 NAMES_MAX = 10_000
 """Maximum number of names in one request field. No method accepts more, and checking more would block other calls."""
+READ_BYTES_DEFAULT = 1024 * 1024
+"""How much a method reads if its request sets no ``max_bytes``."""
 
 
 def services() -> Iterator[ServiceDescriptor]:

@@ -15,6 +15,7 @@ from functools import partial
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import Caller
 from raftmq.common.ids import Offset
+from raftmq.common.rpc import READ_BYTES_DEFAULT
 from raftmq.core.partition.transactions import is_marker
 from raftmq.core.records.batch import (
     FLAG_CONTROL,
@@ -38,7 +39,6 @@ from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import is_budget_exhausted, pause
 from raftmq.v1 import broker_pb2, types_pb2
 
-MAX_BYTES_DEFAULT = 1024 * 1024
 MAX_BYTES_MAX = 8 * 1024 * 1024
 MAX_WAIT_MAX_MS = 60_000
 MIN_OFFSET_WAIT_MS = 5_000
@@ -252,7 +252,7 @@ def _records_with_offsets(row: BatchRow, piece: Piece, offset: int) -> Iterator[
 
 def validate_limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
     """Validate the size limits of a fetch request, and return (max_bytes, min_bytes) with defaults applied."""
-    max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
+    max_bytes = request.max_bytes or READ_BYTES_DEFAULT
     min_bytes = request.min_bytes or 1
     if max_bytes > MAX_BYTES_MAX:
         raise InvalidArgument(f"max_bytes must be at most {MAX_BYTES_MAX}, but is {max_bytes}", field="max_bytes")

@@ -20,6 +20,7 @@ from random import Random
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
+from raftmq.common.rpc import READ_BYTES_DEFAULT
 from raftmq.core.records.batch import FLAG_CONTROL
 from raftmq.errors import (
     DataLoss,
@@ -35,7 +36,7 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, unary
-from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, max_wait_ms, validate_limits
+from raftmq.node.broker.fetch import max_wait_ms, validate_limits
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WAIT_MIN_MS
@@ -314,7 +315,7 @@ class PollMethod:
     async def _build_records_response(
         self, request: groups_pb2.PollRequest, position: ReadPosition, fetched: broker_pb2.FetchResponse
     ) -> groups_pb2.PollResponse:
-        max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
+        max_bytes = request.max_bytes or READ_BYTES_DEFAULT
         name = f"{position.topic}/{position.partition}"
         drop_gap_batches(fetched)
         readout = await decompressed_response(

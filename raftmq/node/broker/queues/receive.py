@@ -28,6 +28,7 @@ from typing import Any
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import PartitionId
+from raftmq.common.rpc import READ_BYTES_DEFAULT
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, check_group_name
 from raftmq.core.partition.queues.commands import SECRET_BYTES, SettleKind, Status
@@ -51,7 +52,6 @@ from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
 
 MESSAGES_MAX = 10_000
-BYTES_DEFAULT = 1024 * 1024
 BYTES_MAX = 4 * 1024 * 1024
 MAX_WAIT_MAX_MS = 60_000
 WORKER_BYTES_MAX = 128
@@ -187,7 +187,7 @@ class ReceiveMethod:
             request.worker,
             request.max_messages or 1,
             Reservation(self._dispatcher.budget, Purpose.RESPONSES).affordable_bytes(
-                request.max_bytes or BYTES_DEFAULT
+                request.max_bytes or READ_BYTES_DEFAULT
             ),
             lease_ms_of(request, group.settings.lease_ms),
             context.wait_ms(max_wait_ms(request)),
@@ -318,7 +318,7 @@ class ReceiveMethod:
         """
         room = (request.max_messages or 1) - len(response.messages)
         shares = self._partition_shares(topic, request.group, response.messages[0].partition, room)
-        size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
+        size = ((request.max_bytes or READ_BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
         if not shares or size <= 0:
             return
         parts = [self._request_for_partition(request, number, 0) for number in shares]

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.common.rpc import AnyMethod
+from raftmq.common.rpc import READ_BYTES_DEFAULT, AnyMethod
 from raftmq.errors import InvalidArgument, Overloaded, QueuePaused, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -199,7 +199,7 @@ class _Worker:
         request = queue_pb2.ReceiveRequest()
         request.CopyFrom(self._subscription)
         request.max_messages = max(1, min(self._credit.items, MESSAGES_MAX))
-        request.max_bytes = max(1, min(self._credit.bytes, receive.BYTES_DEFAULT))
+        request.max_bytes = max(1, min(self._credit.bytes, READ_BYTES_DEFAULT))
         request.max_wait.FromMilliseconds(wait_ms)
         return request
 

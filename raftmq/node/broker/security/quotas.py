@@ -24,7 +24,7 @@ from math import exp, inf
 from typing import Any
 
 from raftmq.common.ids import NodeId
-from raftmq.common.rpc import AnyRpc
+from raftmq.common.rpc import READ_BYTES_DEFAULT, AnyRpc
 from raftmq.core.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.errors import InvalidArgument, QuotaExceeded
 from raftmq.node.broker.security.quota_shares import ASK_EVERY_S, QuotaKey, QuotaShares
@@ -41,8 +41,6 @@ READ_S = 0.5
 """A client that is not in debt may read at least as much as its quota allows in this time."""
 AVERAGE_S = 2.0
 """The time constant of a bucket's moving average."""
-READ_BYTES_DEFAULT = 1024 * 1024
-"""What the methods read if a request sets no ``max_bytes``."""
 
 
 class QuotaTokenBucket:
@@ -52,26 +50,30 @@ class QuotaTokenBucket:
 
     def __init__(self, rate: float, now: float) -> None:
         self.taken_per_s = 0.0
-        """A moving average, as of the last call of ``wait_s``."""
+        """A moving average, as of the last call of ``wait_s`` or ``take``."""
         self._tokens = max(1.0, rate)
         self._refilled_at = now
 
     def wait_s(self, rate: float, now: float) -> float:
         """Return the seconds until the balance is positive, or 0 if it is. `rate` is in tokens per second, above 0."""
-        self._tokens = min(max(1.0, rate), self._tokens + (now - self._refilled_at) * rate)
-        self.taken_per_s *= exp((self._refilled_at - now) / AVERAGE_S)
-        self._refilled_at = now
+        self._refill(rate, now)
         return 0.0 if self._tokens > 0 else max(0.001, -self._tokens / rate)
 
     @property
     def balance(self) -> float:
-        """The number of tokens at the last call of ``wait_s``, minus those taken since."""
+        """The number of tokens after the last call of ``wait_s`` or ``take``."""
         return self._tokens
 
-    def take(self, amount: float) -> None:
+    def take(self, amount: float, rate: float, now: float) -> None:
         """Take `amount` tokens, going into debt if necessary."""
+        self._refill(rate, now)
         self._tokens -= amount
         self.taken_per_s += amount / AVERAGE_S
+
+    def _refill(self, rate: float, now: float) -> None:
+        self._tokens = min(max(1.0, rate), self._tokens + (now - self._refilled_at) * rate)
+        self.taken_per_s *= exp((self._refilled_at - now) / AVERAGE_S)
+        self._refilled_at = now
 
 
 def _loop_time() -> float:
@@ -206,9 +208,9 @@ class Quotas:
     def charge(self, client: str, name: str, amount: int) -> None:
         if limited := self._bucket(key := QuotaKey(client, name)):
             bucket, rate = limited
-            bucket.wait_s(rate, self._now())  # refills it
-            bucket.take(amount)
-            self.shares.note_use(key, debt_s=bucket.wait_s(rate, self._now()))
+            now = self._now()
+            bucket.take(amount, rate, now)
+            self.shares.note_use(key, debt_s=bucket.wait_s(rate, now))
 
     def _demand_for(self, key: QuotaKey) -> float:
         """Return the fraction of a quota that its client wants on this node. A client in debt wants all of it."""

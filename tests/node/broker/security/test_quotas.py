@@ -60,7 +60,7 @@ def test_token_bucket_admits_at_most_rate_plus_burst_plus_one_request(
         now += passes
         wait_s = bucket.wait_s(rate, now)
         if wait_s == 0:
-            bucket.take(amount)
+            bucket.take(amount, rate, now)
             taken = taken + amount
             last = amount
             assert taken <= max(1.0, rate) + now * rate + last + 1e-3
