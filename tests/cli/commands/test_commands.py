@@ -660,33 +660,33 @@ async def test_topic_alter_previews_and_starts_a_change_of_the_replication_facto
 async def test_cluster_upgrade_raises_the_version_only_after_confirmation(
     client_command: Command, cluster: Cluster
 ) -> None:
-    version = cluster_pb2.ClusterVersion(version=5, newest=5)
+    version = cluster_pb2.ClusterVersion(version=16, newest=16)
     cluster.edits["DescribeCluster"] = lambda response: response.version.CopyFrom(version)
     cluster.script(
         "RaiseClusterVersion",
-        Fault(answer=cluster_pb2.RaiseClusterVersionResponse(version={"version": 6, "newest": 6})),
+        Fault(answer=cluster_pb2.RaiseClusterVersionResponse(version={"version": 17, "newest": 17})),
     )
     ready = await client_command("cluster", "upgrade")
     assert (ready.code, ready.out) == (
         OK,
-        "the cluster uses version 5: that is the newest version that its nodes support\n",
+        "the cluster uses version 16: that is the newest version that its nodes support\n",
     )
-    version.newest = 6
-    version.hold.version = 6
+    version.newest = 17
+    version.hold.version = 17
     version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
-    assert "all nodes support 6, which adds:\n  6: queues that expire or drop large" in asked.out
+    assert "all nodes support 17, which adds:\n  17: durable auto-delete queues" in asked.out
     assert "Raise the cluster version?" in asked.out
     assert "node 2 is down: if it was rolled back" in asked.err
     assert (asked.code, cluster.count("RaiseClusterVersion")) == (FAILED, 0)
     ended = await client_command("cluster", "upgrade", "--yes")
     (raised,) = cluster.requests(rpc_methods.RAISE_CLUSTER_VERSION)
-    assert (ended.code, raised.version, raised.validate_only) == (OK, 6, False)
-    assert ended.out.endswith("the cluster uses version 6\n")
-    version.CopyFrom(cluster_pb2.ClusterVersion(version=6, newest=7))
+    assert (ended.code, raised.version, raised.validate_only) == (OK, 17, False)
+    assert ended.out.endswith("the cluster uses version 17\n")
+    version.CopyFrom(cluster_pb2.ClusterVersion(version=17, newest=18))
     version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
-    assert (early.code, "version 7 requires node 2 to be upgraded" in early.out) == (FAILED, True)
+    assert (early.code, "version 18 requires node 2 to be upgraded" in early.out) == (FAILED, True)
 
 
 @pytest.mark.parametrize("options", [(), ("--message-id", "erasure-7")])

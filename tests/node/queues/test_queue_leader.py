@@ -19,6 +19,7 @@ from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Gra
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED
+from raftmq.core.partition.queues.settings import DUE_RULES, WHOLE_LOG_RULES
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.core.partition.queues.state_machine import LogBounds, Queues
 from raftmq.core.records.manifest import Manifest
@@ -267,12 +268,12 @@ def test_pending_receive_fails_instead_of_returning_empty_if_its_queue_is_paused
 def test_queue_delivery_rate_limit_is_split_again_when_the_partition_count_changes():
     partition = Partition(1, drain_per_s=10)
     shares = []
-    for partitions, version in ((3, 3), (3, 4), (3, 4), (2, 4), (4, 4), (4, 6), (4, 6)):
+    for partitions, version in ((3, 16), (3, 16), (2, 16), (4, 16), (4, 17), (4, 17)):
         partition.context = SettingsContext(partitions, version)
         partition.group.configure()
         rules = [op.settings for op in partition.run() if isinstance(op, Configure)]
         shares += [(rule.drain_per_s, rule.drain_parts, rule.rules) for rule in rules]
-    assert shares == [(4, 1, 0), (10, 3, 0), (10, 4, 0), (10, 4, 6)]
+    assert shares == [(10, 3, DUE_RULES), (10, 4, DUE_RULES), (10, 4, WHOLE_LOG_RULES)]
 
 
 BATCH = 50
