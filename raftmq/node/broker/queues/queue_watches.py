@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 from functools import partial
+from weakref import WeakValueDictionary
 
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
@@ -26,7 +28,12 @@ class QueueWatches(PartitionWatches):
         super().__init__(view.replicas, view.local_partitions.scheduler)
         self._view = view
         self._forwarder = forwarder
+        self._lines: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self.peer_methods = WATCH_QUEUE.handled_by(self._wait_until_not_idle)
+
+    def line(self, key: Hashable) -> asyncio.Lock:
+        """Return the line of the idle calls with this key. Its holder waits for the watches on their behalf."""
+        return self._lines.setdefault(key, asyncio.Lock())
 
     def watch(self, topic: TopicRecord, partition: PartitionRecord, group: QueueGroupRecord) -> None:
         """Watch a partition under the key ``group.id``."""

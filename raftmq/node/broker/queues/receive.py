@@ -282,10 +282,10 @@ class ReceiveMethod:
         order = [(turn + step) % count for step in range(count)]
         group = self._view.controller.queue_groups.find_group(topic.name, request.group)
         if wait_ms >= WAIT_MIN_MS and group is not None and not _must_wait_in_line(request, group):
-            waiting = WaitingReceive(self._view, self._watches, topic, group, partial(self._receive_from, request))
+            ask = partial(self._receive_from, request)
+            waiting = WaitingReceive(self._view, self._watches, topic, group, ask, yields=request.worker_priority < 0)
             try:
-                connections = self._dispatcher.connections
-                return await waiting.run(order, wait_ms, context, connections, yields=request.worker_priority < 0)
+                return await waiting.run(order, wait_ms, context, self._dispatcher.connections)
             finally:
                 for surplus in waiting.abandon():
                     release_undelivered_messages(self._dispatcher, request, surplus)

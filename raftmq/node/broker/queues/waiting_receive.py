@@ -5,6 +5,9 @@
 
 A partition keeps messages back for a rate limit, a circuit breaker or a suspect, and only its leader knows until when.
 Partitions are asked one at a time, so that nothing is leased in vain. One that is slow to answer is not waited for.
+
+Calls that find all partitions watched stand in line, and only the first waits for news. It leaves the line as soon as
+it asks a partition or ends, so a message wakes one call however many wait, and no news goes unseen.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -41,24 +45,34 @@ class WaitingReceive:
     """The state of one call."""
 
     def __init__(
-        self, view: MetadataView, watches: QueueWatches, topic: TopicRecord, group: QueueGroupRecord, ask: Ask
+        self,
+        view: MetadataView,
+        watches: QueueWatches,
+        topic: TopicRecord,
+        group: QueueGroupRecord,
+        ask: Ask,
+        *,
+        yields: bool,
     ) -> None:
         self._view = view
         self._watches = watches
         self._topic = topic
         self._group = group
         self._receive_from_partition = ask
+        self._yields = yields
+        self._line = watches.line((group.id, len(topic.partitions), yields))
+        self._is_first_in_line = False
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
         self._calls: dict[int, asyncio.Task[ReceiveResponse | RaftmqError]] = {}
         self._attempts_by_partition = Counter[int]()
         self._idle_partitions: set[int] = set()
-        """The partitions that were seen to be idle. Their news wakes all calls of this node, and only one asks."""
+        """The partitions that were seen to be idle. After their news, only one call of this node asks."""
         self._final_results: dict[int, ReceiveResponse | RaftmqError] = {}
         """The results of the partitions that are not asked again."""
 
     async def run(
-        self, order: Sequence[int], wait_ms: int, context: CallContext, connections: ConnectionTable, *, yields: bool
+        self, order: Sequence[int], wait_ms: int, context: CallContext, connections: ConnectionTable
     ) -> ReceiveResponse:
         """Return the first response with messages. If all partitions fail, raise one of their errors."""
         until = self._began + wait_ms / 1000
@@ -74,16 +88,32 @@ class WaitingReceive:
                 if is_waiting
                 else [*self._calls.values()]
             )
+            if self._calls or self._final_results:
+                self._leave_line()
+            elif not self._is_first_in_line:
+                await self._wait_in_line(left_s)
+                continue
             timeout_s = min(CHECK_S, left_s) if is_waiting else CHECK_S
             await asyncio.wait(awaited, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-            if yields and not self._calls:
+            if self._yields and not self._calls:
                 await asyncio.sleep(YIELD_S)
         return response
 
     def abandon(self) -> list[ReceiveResponse]:
         """Cancel the remaining calls, and return the responses with messages that `run` has not returned."""
+        self._leave_line()
         results = [call.result() for call in self._calls.values() if not call.cancel() and not call.cancelled()]
         return [result for result in results if isinstance(result, ReceiveResponse) and result.messages]
+
+    async def _wait_in_line(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                self._is_first_in_line = await self._line.acquire()
+
+    def _leave_line(self) -> None:
+        if self._is_first_in_line:
+            self._is_first_in_line = False
+            self._line.release()
 
     def _ask_next_partition(self, order: Sequence[int], left_ms: int, context: CallContext) -> list[asyncio.Task[Any]]:
         """Ask the next partition that may have messages, and return the tasks whose end is worth another step."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from raftmq.errors import QueuePaused, Unavailable, Unimplemented
+from raftmq.errors import QueuePaused, Unavailable
+from raftmq.node.broker.partition_watches import PartitionWatches
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
@@ -74,6 +76,32 @@ def test_idle_workers_ask_no_partition_and_a_message_is_asked_for_once(cluster: 
         assert sum(worker.done() for worker in workers) == len(asked) == partition + 1
 
 
+def test_message_costs_the_same_however_many_workers_wait(cluster: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.declare("jobs", lease_ms=600_000)
+    find = Mock(wraps=PartitionWatches.find)
+    monkeypatch.setattr(PartitionWatches, "find", lambda *arguments: find(*arguments))
+    workers = []
+    costs = []
+    for more in (3, 30):
+        workers += [wait(cluster) for _ in range(more)]
+        find.reset_mock()
+        send(cluster, 2, more)
+        cluster.pass_time(2)
+        costs.append(find.call_count)
+    assert [worker.done() for worker in workers] == [True] * 2 + [False] * 31
+    assert costs[1] <= 1.5 * costs[0]
+
+
+def test_next_worker_gets_the_message_when_those_before_it_have_left(cluster: Queues) -> None:
+    first, second, brief, last = wait(cluster), wait(cluster), wait(cluster, 1), wait(cluster)
+    first.cancel()
+    second.cancel()
+    assert received(cluster, brief) == []
+    send(cluster, 2, 1)
+    cluster.pass_time(0.2)
+    assert values(last.result().messages) == [1]
+
+
 def test_waiting_workers_share_a_batch_and_get_the_messages_of_expired_leases(cluster: Queues) -> None:
     workers = [wait(cluster) for _ in range(4)]
     send(cluster, 3, 1, 2)
@@ -101,17 +129,19 @@ def test_waiting_worker_follows_a_partition_to_its_new_leader(cluster: Queues) -
 
 
 def test_wait_fails_when_the_group_is_paused(cluster: Queues) -> None:
-    waiting = wait(cluster)
+    workers = [wait(cluster) for _ in range(3)]
     cluster.declare("jobs", paused=True)
-    with pytest.raises(QueuePaused):
-        received(cluster, waiting)
+    for waiting in workers:
+        with pytest.raises(QueuePaused):
+            received(cluster, waiting)
 
 
 def test_wait_fails_when_its_node_is_cut_off(cluster: Queues) -> None:
-    waiting = wait(cluster)
+    workers = [wait(cluster) for _ in range(3)]
     cluster.cut_off(1)
-    with pytest.raises(Unavailable):
-        received(cluster, waiting)
+    for waiting in workers:
+        with pytest.raises(Unavailable):
+            received(cluster, waiting)
 
 
 def test_worker_with_a_negative_priority_leaves_a_message_to_the_others(cluster: Queues) -> None:
@@ -125,10 +155,10 @@ def test_worker_with_a_negative_priority_leaves_a_message_to_the_others(cluster:
 def test_partitions_whose_leader_cannot_be_watched_are_polled(
     cluster: Queues, asked: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def of_earlier_release(*_: object) -> bool:
-        raise Unimplemented("no such method")
+    async def fail(*_: object) -> bool:
+        raise Unavailable("the link is down")
 
-    monkeypatch.setattr(QueueWatches, "_has_messages", of_earlier_release)
+    monkeypatch.setattr(QueueWatches, "_has_messages", fail)
     waiting = wait(cluster)
     cluster.pass_time(10)
     assert len(asked) == 3 * PARTITIONS
