@@ -8,10 +8,10 @@ field with a line break or a delimiter breaks that pattern, unless it contains a
 from __future__ import annotations
 
 import csv
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import Literal
-
-from raftmq.cli.input.csv_dialect import IncompleteRow, feed_lines
 
 Quoting = Literal["auto", "csv", "none"]
 
@@ -21,19 +21,24 @@ LOOKAHEAD_LINES = 40
 """A quote that is still open after this many complete rows is an ordinary character."""
 
 
-def detect_quoting(lines: Sequence[str], delimiter: str, width: int, *, final: bool) -> Quoting | None:
+def detect_quoting(lines: Iterable[str], delimiter: str, width: int) -> Quoting:
     """Detect whether quotes are CSV quoting ("csv") or ordinary characters ("none").
 
-    The first of `lines` contains a quote, and the header has `width` fields.
-
-    Returns "auto" for a single line that is valid either way, and None if the next line is needed to decide.
+    The first of `lines` contains a quote, and the header has `width` fields. The result is "auto" if that line is a
+    valid row either way.
     """
-    if any(line.strip("\r\n") and line.count(delimiter) + 1 != width for line in lines):
-        return "csv"
-    try:
-        next(csv.reader(feed_lines(lines), strict=True, delimiter=delimiter))
-    except IncompleteRow:
-        return "none" if final or len(lines) >= LOOKAHEAD_LINES else None
-    except csv.Error:
-        return "none"
-    return "auto" if len(lines) == 1 else "none"
+    quoting: Quoting = "none"
+
+    def complete_rows() -> Iterator[str]:
+        nonlocal quoting
+        for line in islice(lines, LOOKAHEAD_LINES):
+            if line.strip("\r\n") and line.count(delimiter) + 1 != width:
+                quoting = "csv"
+                return
+            yield line
+
+    reader = csv.reader(complete_rows(), strict=True, delimiter=delimiter)
+    with suppress(csv.Error):
+        if next(reader, None) and reader.line_num == 1:
+            return "auto"
+    return quoting

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
-from typing import Literal, NamedTuple
+from functools import partial
+from typing import Literal
 
 from raftmq.cli.input.csv_quoting import Quoting
 from raftmq.cli.input.csv_reader import CsvTable
@@ -24,14 +25,7 @@ Row = tuple[bytes | None, bytes | None]
 """A record's key and value. A row without a value is a tombstone."""
 InputFormat = Literal["text", "json", "csv"]
 
-
-class Parser(NamedTuple):
-    """The two functions that convert the lines of one input file into records. Both can raise RowError."""
-
-    take: Callable[[bytes], list[Row]]
-    """Reads the next line, and returns the records that it completes."""
-    end: Callable[[], list[Row]] = list
-    """Returns the last records, at the end of the file."""
+_encode_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 @frozen
@@ -50,24 +44,27 @@ class Input:
     """Whether each line of text is a key for which a tombstone is sent."""
     quoting: Quoting = "auto"
 
-    def create_parser(self, note: Note = lambda _: None) -> Parser:
-        """Create a parser for one file. It calls `note` with notices for the user."""
+    def parse(self, lines: Iterable[bytes], note: Note = lambda _: None) -> Iterator[Row]:
+        """Convert the lines of one file to records, lazily. Raises RowError."""
         exact = self.reading.exact
         match self.form:
             case "text" if self.deletes:
-                return Parser(lambda line: [(line, None)] if line else [])
+                return ((line, None) for line in lines if line)
             case "text":
-                return Parser(lambda line: [split(line, self.separator)])
+                return (split(line, self.separator) for line in lines)
             case "json":
-                return Parser(lambda line: _json_line_to_records(line, self.key, exact=exact))
+                return parse_json_lines(lines, partial(_json_line_to_record, key=self.key), exact=exact)
             case "csv":
                 table = CsvTable(
-                    self.key, self.delimiter, quoting=self.quoting, exact=exact, rejects_empty_keys=True, note=note
+                    lines,
+                    self.key,
+                    self.delimiter,
+                    quoting=self.quoting,
+                    exact=exact,
+                    rejects_empty_keys=True,
+                    note=note,
                 )
-                return Parser(
-                    lambda line: _csv_rows_to_records(table, table.feed_line(line)),
-                    lambda: _csv_rows_to_records(table, table.end()),
-                )
+                return _csv_rows_to_records(table)
 
 
 def parse_separator(text: str) -> bytes:
@@ -82,6 +79,20 @@ def split(line: bytes, separator: bytes) -> Row:
         if matched_separator:
             return key, value
     return None, line
+
+
+def parse_json_lines[Parsed](
+    lines: Iterable[bytes], parse: Callable[[bytes], Parsed], *, exact: bool = False
+) -> Iterator[Parsed]:
+    """Apply `parse` to each line that is not empty, and add the line's number to its RowError."""
+    mark = b"" if exact else UTF8_MARK  # concatenated files have one in the middle
+    for number, line in enumerate(lines, start=1):
+        if text := line.strip().removeprefix(mark):
+            try:
+                yield parse(text)
+            except RowError as error:
+                error.line = number
+                raise
 
 
 def parse_json_object(line: bytes) -> dict[str, object]:
@@ -112,34 +123,24 @@ def _to_record_key(value: object) -> bytes | None:
     """Convert a field to a record key. Text is unchanged, null means no key, and other values are encoded as JSON."""
     if value is None:
         return None
-    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    text = value if isinstance(value, str) else _encode_json(value)
     try:
         return text.encode()
     except UnicodeEncodeError:
         raise RowError(f"the key {json.dumps(text)} is not valid Unicode: it contains an unpaired surrogate") from None
 
 
-def _json_line_to_records(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
+def _json_line_to_record(line: bytes, key: str | None) -> Row:
     """Convert a JSON line to a record whose value is the line itself, without re-encoding it."""
-    line = line.strip()
-    if not exact:
-        line = line.removeprefix(UTF8_MARK)  # concatenated files have one in the middle
-    if not line:
-        return []
     fields = parse_json_object(line)
     if key is None:
-        return [(None, line)]
+        return None, line
     if key not in fields:
         raise RowError(f"there is no field '{key}' among {format_names(fields)}")
-    return [(_to_record_key(fields[key]), line)]
+    return _to_record_key(fields[key]), line
 
 
-def _csv_rows_to_records(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
+def _csv_rows_to_records(table: CsvTable) -> Iterator[Row]:
     """Convert each CSV row to a record whose value is a JSON object, keyed by column name."""
-    return [
-        (
-            None if table.key is None else row[table.key].encode(),
-            json.dumps(row, separators=(",", ":"), ensure_ascii=False).encode(),
-        )
-        for row in rows
-    ]
+    for row in table:
+        yield None if table.key is None else row[table.key].encode(), _encode_json(row).encode()

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftmq.cli.input import line_reader
-from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.record_parser import parse_json_object
+from raftmq.cli.input.line_splitter import ReadOptions, RowError
+from raftmq.cli.input.record_parser import parse_json_lines, parse_json_object
 from raftmq.core.records.header_signatures import SEAL_HEADERS
 
 
@@ -26,16 +26,10 @@ class WholeRecord(NamedTuple):
 
 async def read_records(files: Sequence[Path], *, quiet: bool = False) -> AsyncIterator[WholeRecord]:
     """Yield the records of `files`. An invalid line raises CommandError."""
-    for file in files:
-        number = 0
-        async for chunk in line_reader.read_lines([file], quiet=quiet):
-            for line in chunk:
-                number += 1
-                try:
-                    if line.strip():
-                        yield parse(line)
-                except RowError as error:
-                    raise line_reader.row_error_to_command_error(file, error, number) from None
+    batches = line_reader.read_rows(files, ReadOptions(), lambda lines, _: parse_json_lines(lines, parse), quiet=quiet)
+    async for batch in batches:
+        for record in batch:
+            yield record
 
 
 def parse(line: bytes) -> WholeRecord:

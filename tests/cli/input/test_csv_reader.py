@@ -5,13 +5,15 @@ from __future__ import annotations
 import csv
 import io
 import string
+from contextlib import suppress
+from operator import length_hint
 
 import pytest
-from hypothesis import assume, given, seed, settings
+from hypothesis import assume, example, given, seed, settings
 from hypothesis import strategies as st
 
 from raftmq.cli.input.csv_reader import CsvTable
-from raftmq.cli.input.line_splitter import LineSplitter, ReadOptions, RowError
+from raftmq.cli.input.line_splitter import ReadOptions, RowError, split_lines
 
 pytestmark = pytest.mark.extended
 
@@ -21,11 +23,9 @@ ORDERS = [{"id": "1", "name": "Müller, Jörg"}, {"id": "2", "name": "Ana"}]
 def table(
     data: str | bytes, key: str | None = "id", delimiter: str | None = None, *, exact: bool = False
 ) -> list[dict[str, str]]:
-    reader = CsvTable(key, delimiter, exact=exact)
-    lines = LineSplitter(ReadOptions(is_text=True, exact=exact), lambda _: None)
     data = data.encode() if isinstance(data, str) else data
-    found = [row for some in lines.feed(data) for line in some for row in reader.feed_line(line)]
-    return found + [row for some in lines.end() for line in some for row in reader.feed_line(line)] + reader.end()
+    lines = split_lines([data], ReadOptions(is_text=True, exact=exact), lambda _: None)
+    return list(CsvTable(lines, key, delimiter, exact=exact))
 
 
 @pytest.mark.parametrize("key", ["id", None])
@@ -45,6 +45,9 @@ def table(
         'id,name\n1,"Müller, Jörg",,\n2,Ana,\n',
         'id , name\n1,"Müller, Jörg"\n2,Ana\n',
         'id, name\n1, "Müller, Jörg"\n2, Ana\n',
+        ';\nid;name\n1;Müller, Jörg\n2;Ana\n',
+        ',\nid, name\n1, "Müller, Jörg"\n2, Ana\n',
+        'id,name\r\r\n1,"Müller, Jörg"\r\r\n2,Ana\r\r\n',
         'id,name\r1,"Müller, Jörg"\r2,Ana\r',
     ],
 )  # fmt: skip
@@ -100,6 +103,11 @@ def test_spaces_after_csv_commas_are_skipped_whichever_field_is_quoted(rows: lis
     assert sorted(map(tuple, map(dict.values, found))) == [("1", "Ann", "1,250.00"), ("2", "Bob", "7.25")]
 
 
+def test_spaces_after_csv_commas_are_skipped_after_a_quoted_comma_or_line_break() -> None:
+    assert table('name, id\n"Müller,Jörg", 1\n') == [{"name": "Müller,Jörg", "id": "1"}]
+    assert table('id, "amount\n(EUR)"\n1, 7\n') == [{"id": "1", "amount\n(EUR)": "7"}]
+
+
 def test_repeated_header_of_concatenated_csv_files_is_skipped_after_a_bom() -> None:
     one = "\N{ZERO WIDTH NO-BREAK SPACE}id,name\n1,Ana\n"
     assert table(one * 2) == [{"id": "1", "name": "Ana"}] * 2
@@ -109,8 +117,8 @@ def test_repeated_header_of_concatenated_csv_files_is_skipped_after_a_bom() -> N
 def test_csv_row_is_returned_as_soon_as_its_line_is_read() -> None:
     for header, row in ((b"id,name", b"1,x"), (b"id;name", b"1;x"), (b"id, name", b"1, x"), (b"id", b"1")):
         for key in ("id", None):
-            reader = CsvTable(key)
-            assert [len(reader.feed_line(line)) for line in (header, row, row)] == [0, 1, 1]
+            lines = iter((header, row, row))
+            assert [length_hint(lines) for _ in CsvTable(lines, key)] == [1, 0], "the lines left unread at each row"
 
 
 def test_csv_column_names_may_span_lines() -> None:
@@ -214,12 +222,22 @@ def test_csv_dialect_detection_never_changes_the_rows_of_plain_csv_without_a_war
         return
     assume(before and all(name.strip() for name in before[0]))
     notes: list[str] = []
-    reader = CsvTable(note=notes.append)
     try:
-        found = [row for line in text.encode().split(b"\n") for row in reader.feed_line(line)] + reader.end()
+        found = list(CsvTable(text.encode().split(b"\n"), note=notes.append))
     except RowError:
         return
     assert notes or [row for row in found if any(row.values())] == [row for row in before if any(row.values())]
+
+
+@seed(1)
+@settings(max_examples=1000)
+@given(st.text('ab,;|"\r\n\t ', max_size=30), st.sampled_from(["a", None]))
+@example('sep="\na\n', None)
+@example('a, "b;"a\n', None)
+@example('a, ",";a\na,b;a\n', None)
+def test_any_text_gives_csv_rows_with_the_key_or_a_row_error(text: str, key: str | None) -> None:
+    with suppress(RowError):
+        assert all(key is None or key in map(str.strip, row) for row in table(text, key))
 
 
 @pytest.mark.parametrize("delimiter", ["\t", "|"])
@@ -250,6 +268,5 @@ def test_inconsistent_tsv_quoting_needs_the_quoting_option() -> None:
     with pytest.raises(RowError, match="quotes enclose a field in line 2;") as error:
         table(text)
     assert error.value.line == 3
-    reader = CsvTable(quoting="none")
-    found = [row["title"] for line in text.encode().splitlines() for row in reader.feed_line(line)]
+    found = [row["title"] for row in CsvTable(text.encode().splitlines(), quoting="none")]
     assert found == ['"Up"', '"Up" and away']

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import io
+import os
 import random
 import threading
 from pathlib import Path
@@ -12,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.exit_codes import CommandError
-from raftmq.cli.input.line_reader import CHUNK_BYTES, read_chunks, read_lines
+from raftmq.cli.input.line_reader import CHUNK_BYTES, read_chunks, read_lines, read_rows
 from raftmq.cli.input.line_splitter import ReadOptions
+from raftmq.cli.input.record_parser import Input
 
 pytestmark = pytest.mark.extended
 
@@ -50,6 +52,19 @@ async def test_wrong_file_encoding_is_detected_before_the_first_line_is_returned
     with pytest.raises(CommandError, match=r"a\.csv, line 50002: not valid UTF-8\. With --encoding cp1252"):
         await anext(reading)
     assert (await lines(file, ReadOptions("cp1252", is_text=True)))[-1] == "2,Köln".encode()
+
+
+async def test_parsed_rows_of_a_pipe_arrive_while_it_is_open_and_before_its_error(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    given = Input("csv", "id", reading=ReadOptions(is_text=True))
+    keys = (key async for batch in read_rows([pipe], given.reading, given.parse) for key, _ in batch)
+    with pipe.open("r+b", buffering=0) as writer:
+        writer.write(b"id;name\n1;a\n")
+        assert await anext(keys) == b"1"
+        writer.write(b"2;b\n3\n")
+        assert await anext(keys) == b"2"
+        with pytest.raises(CommandError, match="pipe, line 4: the row has 1 field"):
+            await anext(keys)
 
 
 def test_abandoned_line_reader_thread_exits_without_a_traceback(

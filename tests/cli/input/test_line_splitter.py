@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Iterator
+from operator import length_hint
 
 import pytest
 from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
-from raftmq.cli.input import line_splitter
-from raftmq.cli.input.line_splitter import (
-    LINE_BYTES_MAX,
-    LineSplitter,
-    ReadOptions,
-    RowError,
-    canonical_encoding,
-    check_utf8,
-)
+from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, ReadOptions, RowError, canonical_encoding, split_lines
+from raftmq.cli.input.lookahead import Lookahead
 
 PLAIN = ReadOptions()
 TEXT = ReadOptions(is_text=True)
@@ -27,9 +21,8 @@ CITIES = ["Köln", "上海", "", "Dublin"]
 def lines(data: bytes, reading: ReadOptions = PLAIN, size: int = 2**20) -> tuple[list[bytes], list[str]]:
     """The lines of a file that comes in chunks of a size, and what was noted."""
     notes: list[str] = []
-    reader = LineSplitter(reading, notes.append)
-    found = [line for at in range(0, len(data), size) for some in reader.feed(data[at : at + size]) for line in some]
-    return found + [line for some in reader.end() for line in some], notes
+    chunks = (data[at : at + size] for at in range(0, len(data), size))
+    return list(split_lines(chunks, reading, notes.append)), notes
 
 
 @pytest.mark.parametrize("reading", [PLAIN, TEXT], ids=["plain", "text"])
@@ -78,9 +71,9 @@ def test_binary_input_keeps_bytes_that_resemble_a_bom_or_crlf(first: bytes) -> N
 
 def test_streamed_input_yields_each_line_immediately() -> None:
     for reading, data in ((PLAIN, b"x\n"), (PLAIN, b"\xff\n"), (TEXT, b"{}\n"), (TEXT, b'{"a":1}\r\n')):
-        reader = LineSplitter(reading, lambda _: None)
-        for _ in range(3):
-            assert [line for some in reader.feed(data) for line in some] == [data[:-1]]
+        chunks = iter([data] * 3)
+        found = [(line, length_hint(chunks)) for line in split_lines(chunks, reading, lambda _: None)]
+        assert found == [(data[:-1], unread) for unread in (2, 1, 0)]
 
 
 def test_cr_line_endings_split_text_input_but_not_raw_input() -> None:
@@ -103,8 +96,7 @@ def test_piped_cli_input_keeps_carriage_returns_unless_it_has_a_bom_or_an_explic
         (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
     ):  # fmt: skip
         notes: list[str] = []
-        reader = LineSplitter(reading, notes.append, is_stream=True)
-        assert list(reader.feed(mark + b"x\r\n")) == [[expected]]
+        assert list(split_lines([mark + b"x\r\n"], reading, notes.append, is_stream=True)) == [expected]
         assert bool(notes) == (reading is not EXACT)
 
 
@@ -116,17 +108,16 @@ def test_input_is_decoded_with_the_given_encoding(encoding: str) -> None:
 
 
 def test_undecodable_line_is_reported_after_the_valid_lines_before_it() -> None:
-    reader = LineSplitter(ReadOptions("utf-8"), lambda _: None)
-    chunks = reader.feed(b"one\ntwo\n\xff\n")
-    assert next(chunks) == [b"one", b"two"]
+    found = split_lines([b"one\ntwo\n\xff\n"], ReadOptions("utf-8"), lambda _: None)
+    assert [next(found), next(found)] == [b"one", b"two"]
     with pytest.raises(RowError, match=r"not valid UTF-8: .*; set the encoding") as fault:
-        next(chunks)
+        next(found)
     assert fault.value.line == 3
 
 
 def test_error_for_invalid_utf8_input_gives_the_line_number_and_the_text_decoded_as_cp1252() -> None:
     with pytest.raises(RowError, match="it reads 'Köln'; other encodings") as fault:
-        check_utf8([b"a", "Köln".encode("cp1252")], 10)
+        lines(b"\n" * 10 + b"a\n" + "Köln".encode("cp1252"), TEXT)
     assert fault.value.line == 12
 
 
@@ -135,25 +126,29 @@ def test_excel_workbook_is_rejected_as_text_input() -> None:
         lines(b"PK\x03\x04...", TEXT)
 
 
-def test_input_line_over_the_size_limit_is_rejected() -> None:
-    reader = LineSplitter(PLAIN, lambda _: None)
-    for _ in range(LINE_BYTES_MAX // 2**20):
-        assert list(reader.feed(bytes(2**20))) == []
-    with pytest.raises(RowError, match="the line has more than 8,388,608 bytes"):
-        list(reader.feed(b"x"))
+@pytest.mark.parametrize("reading", [PLAIN, TEXT, ReadOptions("cp1252")], ids=["plain", "text", "converted"])
+def test_input_line_over_the_size_limit_is_rejected(reading: ReadOptions) -> None:
+    longest = b"x" * LINE_BYTES_MAX
+    chunks = iter([longest, b"\n", longest, b"x", b"unread"])
+    found = split_lines(chunks, reading, lambda _: None)
+    assert next(found) == longest
+    with pytest.raises(RowError, match="the line has more than 8,388,608 bytes") as fault:
+        next(found)
+    assert (fault.value.line, list(chunks)) == (2, [b"unread"])
 
 
 def test_long_first_input_line_is_scanned_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Twice the document takes twice the time."""
     searched = 0
 
-    class Counting:
-        def search(self, text: bytes, begin: int) -> re.Match[bytes] | None:
-            nonlocal searched
-            searched += len(text) - begin
-            return re.compile(rb"\n|\r+").search(text, begin)
+    def counting_peek(chunks: Lookahead[bytes]) -> Iterator[bytes]:
+        nonlocal searched
+        for chunk in peek(chunks):
+            searched += len(chunk)
+            yield chunk
 
-    monkeypatch.setattr(line_splitter, "_CR_OR_LF", Counting())
+    peek = Lookahead.peek
+    monkeypatch.setattr(Lookahead, "peek", counting_peek)
     document = b'{"text":"' + b"x" * 1_000_000 + b'"}\n{}\n'
     assert lines(document, TEXT, 10_000)[0] == [document[:-4], b"{}"]
     assert searched <= len(document) + 10_000

@@ -5,8 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator
 
 import pytest
 from hypothesis import given
@@ -21,8 +20,7 @@ pytestmark = pytest.mark.extended
 
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:
-    parser = Input(form, key).create_parser()
-    return [row for line in text.split(b"\n") for row in parser.take(line)] + parser.end()
+    return list(Input(form, key).parse(text.split(b"\n")))
 
 
 def test_json_lines_are_sent_verbatim_with_a_field_as_key() -> None:
@@ -99,11 +97,8 @@ def test_invalid_csv_row_is_rejected_with_the_reason(text: bytes, key: str | Non
 
 
 def test_unterminated_quoted_csv_field_is_rejected() -> None:
-    parse = CsvTable()
-    for line in (b"a", b'"x', b"y"):
-        assert parse.feed_line(line) == []
     with pytest.raises(RowError, match="ends within a quoted field, in a row that begins in line 2"):
-        parse.end()
+        next(iter(CsvTable([b"a", b'"x', b"y"])))
 
 
 def test_stray_csv_quote_is_detected_early_in_linear_time(
@@ -111,17 +106,17 @@ def test_stray_csv_quote_is_detected_early_in_linear_time(
 ) -> None:
     read = 0
 
-    def counted(lines: Iterable[str], dialect: Any) -> list[str]:
+    def counted(lines: Iterable[str]) -> Iterator[str]:
         nonlocal read
-        given = list(lines)
-        read += sum(map(len, given))
-        return fields(given, dialect)
+        for line in lines:
+            read += len(line)
+            yield line
 
-    fields = module._parse_first_row
-    monkeypatch.setattr(module, "_parse_first_row", counted)
+    reader = csv.reader
+    monkeypatch.setattr(csv, "reader", lambda lines, *dialect, **options: reader(counted(lines), *dialect, **options))
     monkeypatch.setattr(module, "ROW_BYTES_MAX", 5_000)
-    parse = CsvTable()
-    assert not any(parse.feed_line(line) for line in (b"a,b", b'1,"x', *[b"1,2,3"] * 999))
+    lines = iter([b"a,b", b'1,"x', *[b"1,2,3"] * 1000, b"unread"])
     with pytest.raises(RowError, match="more than 5,000 bytes within quotes, in a row that begins in line 2"):
-        parse.feed_line(b"1,2,3")
+        next(iter(CsvTable(lines)))
+    assert list(lines) == [b"unread"]
     assert read < 10_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import product
@@ -18,8 +18,7 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, RetryNotifier, Target, TopicArgument, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.input import line_reader, options
-from raftmq.cli.input.line_splitter import RowError
-from raftmq.cli.input.record_parser import Input, InputFormat, Row, parse_separator
+from raftmq.cli.input.record_parser import Input, InputFormat, parse_separator
 from raftmq.cli.input.whole_records import read_records
 from raftmq.cli.offset_options import OffsetRanges
 from raftmq.client import Acks, Client, NewRecord, Producer, RecordReceipt
@@ -142,7 +141,7 @@ async def produce(
     )
     if message_id is not None and compression != "none":
         raise typer.BadParameter("cannot be combined with --message-id", param_hint="--compression")
-    await _check_files(sources, given)
+    await line_reader.check_files(sources, reading, given.parse)
     try:
         async with target.client(RetryNotifier(name)) as client:
             partitions: Partitions = [partition]
@@ -168,7 +167,7 @@ async def _produce_records(
     partition: int | None,
     compression: Literal["none", "zstd", "lz4"],
 ) -> None:
-    async for _ in read_records(_regular_files(sources), quiet=True):
+    async for _ in read_records(line_reader.regular_files(sources), quiet=True):
         pass  # an invalid line fails before anything is sent
     try:
         async with (
@@ -242,7 +241,7 @@ class _Sender:
         columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} records acknowledged"), TimeElapsedColumn())
         with Progress(*columns, console=output.notices, disable=quiet, transient=True) as progress:
             task = progress.add_task("produce", total=None)
-            async for chunk in _read_rows(sources, given):
+            async for chunk in line_reader.read_rows(sources, given.reading, given.parse):
                 deliver_at_ms, expires_at_ms = extras.times(now_ms())
                 for (key, value), partition in product(chunk, partitions):
                     receipt = await producer.enqueue(
@@ -285,7 +284,7 @@ class _Sender:
     ) -> None:
         """Send the records of all sources together, under `message_id`."""
         records: list[NewRecord] = []
-        async for chunk in _read_rows(sources, given):
+        async for chunk in line_reader.read_rows(sources, given.reading, given.parse):
             records += [self._record_attributes.record(value, key, client.time_ms()) for key, value in chunk]
             if len(records) > ONCE_MAX:
                 raise CommandError(f"--message-id supports at most {ONCE_MAX:,} records", code=ExitCode.USAGE)
@@ -370,36 +369,3 @@ class _Sender:
         elif self._failure is None:
             assert isinstance(error, RaftmqError)
             self._failure = error
-
-
-async def _check_files(sources: list[Path], given: Input) -> None:
-    """Parse all CSV and JSON files once, so that an invalid row raises CommandError before anything is sent. Pipes can
-    be read only once, and are checked as they are sent."""
-    if given.form != "text":
-        async for _ in _read_rows(_regular_files(sources), given, quiet=True):
-            pass
-
-
-def _regular_files(sources: list[Path]) -> list[Path]:
-    return [source for source in sources if source != line_reader.STDIN and source.is_file()]
-
-
-async def _read_rows(sources: list[Path], given: Input, *, quiet: bool = False) -> AsyncIterator[list[Row]]:
-    """Yield the records of files in chunks. An invalid line raises CommandError after the earlier rows are yielded."""
-    for source in sources:
-        parser = given.create_parser(line_reader.notice_printer(source, quiet=quiet))
-        number = 0
-        async for chunk in line_reader.read_lines([source], given.reading, quiet=quiet):
-            rows: list[Row] = []
-            try:
-                for line in chunk:
-                    number += 1
-                    rows += parser.take(line)
-            except RowError as error:
-                yield rows
-                raise line_reader.row_error_to_command_error(source, error, number) from None
-            yield rows
-        try:
-            yield parser.end()
-        except RowError as error:
-            raise line_reader.row_error_to_command_error(source, error) from None
