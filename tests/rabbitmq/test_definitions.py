@@ -36,7 +36,7 @@ REFUSED = {
     "Erlang's term format": b"\x83P\0\0",
     "no definitions": b'[{"name": "orders", "messages": 3}]',
     "--encoding cp1252": TEXT.encode("cp1252"),
-    "seems to be 'ü'": TEXT.encode().decode("cp850").encode("utf-16"),
+    "not valid UTF-16": TEXT.encode("utf-16")[:-1],
     "more than one": f"{TEXT}\n{TEXT}".encode(),
     "queues[1].name: Field required": b'{"queues": [{"name": "a"}, {}]}',
     "unpaired surrogate": b'{"queues": [{"name": "\\ud800"}]}',

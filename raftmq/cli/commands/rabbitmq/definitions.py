@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,6 @@ EXPORT = "create the file with 'rabbitmqctl export_definitions FILE'"
 _BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
 """Matches the start of the JSON, which may follow messages from rabbitmqctl and Erlang."""
 _ERLANG_TERM = b"\x83"
-_CONSOLE_CODE_PAGES = ("cp437", "cp850", "cp1252")
 
 
 def read(file: Path, encoding: str | None = None) -> Definitions:
@@ -50,19 +49,9 @@ def _decode_text(data: bytes, encoding: str | None) -> str:
         raise RowError("the file is in Erlang's term format: export it with --format json")
     codec = encoding or json.detect_encoding(data)
     try:
-        text = decode_line(data) if codec == "utf-8" else data.decode(codec)
+        return decode_line(data) if codec == "utf-8" else data.decode(codec)
     except UnicodeError as error:
         raise RowError(f"the file is not valid {codec.upper()}: {error}") from None
-    if encoding is None and codec != "utf-8" and (match := re.search(r"[^\0-\x7f\ufeff]+", text)):
-        for page in _CONSOLE_CODE_PAGES:
-            with suppress(UnicodeError):
-                text.lstrip("\ufeff").encode(page).decode()
-                raise RowError(
-                    f"{match[0]!r} seems to be {match[0].encode(page).decode()!r}, garbled by PowerShell's '>' "
-                    f"redirection: let rabbitmqctl write the file itself, or use --encoding {codec} to import the "
-                    "text unchanged"
-                )
-    return text
 
 
 def _parse_document(text: str) -> Any:
