@@ -8,9 +8,9 @@ from rich.console import RenderableType
 
 from raftmq.cli import output
 from raftmq.client.types import OperationDescription, OperationPlan
+from raftmq.common.durations import describe_duration
 
 MOVES_SHOWN = 20
-_DURATIONS = ((172_800, 86_400, "days"), (7_200, 3_600, "hours"), (120, 60, "minutes"))
 
 
 def summary(plan: OperationPlan) -> str:
@@ -26,7 +26,7 @@ def summary(plan: OperationPlan) -> str:
             verb = "remove"
         return (
             f"{output.format_count(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, "
-            f"{_format_estimated_duration(plan.duration_ms)}"
+            f"about {describe_duration(max(1000, plan.duration_ms))}"
         )
     leaders = sum(max(0, share.leaders_after - share.leaders) for share in plan.shares)
     return "no replica to move" + (f", {output.format_count(leaders, 'leader')} to change" if leaders else "")
@@ -75,12 +75,3 @@ def next_steps_hint(operation: OperationDescription) -> str:
 
 def _format_before_after(before: str, after: str) -> str:
     return before if before == after else f"{before} -> {after}"
-
-
-def _format_estimated_duration(milliseconds: int) -> str:
-    """Format an estimated duration in a suitable unit."""
-    seconds = milliseconds / 1000
-    for least, size, unit in _DURATIONS:
-        if seconds >= least:
-            return f"about {round(seconds / size)} {unit}"
-    return f"about {output.format_count(max(1, round(seconds)), 'second')}"

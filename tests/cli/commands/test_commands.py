@@ -628,7 +628,7 @@ async def test_cluster_balance_previews_and_then_moves_replicas(client_command: 
     checked = await client_command("cluster", "balance", "--dry-run")
     assert (checked.code, list(cluster.call(rpc_methods.LIST_OPERATIONS).operations)) == (OK, [])
     (move,) = cluster.results(rpc_methods.BALANCE)[0][1].operation.plan.moves
-    assert "the operation is possible; 1 replica to move, 3.0 MB, about 10 minutes" in checked.out
+    assert "the operation is possible; 1 replica to move, 3.0 MB, about 10 min\n" in checked.out
     assert f"'raftmq cluster move-replica t {move.partition} --from 2 --to 1'" in checked.out
     assert "2 -> 1" in checked.out
     cluster.script("GetOperation", None, Fault(first=lambda: cluster.pass_time(3)))
