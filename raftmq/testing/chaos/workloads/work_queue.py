@@ -13,6 +13,8 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
+from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
+
 from raftmq.client import Client, NewRecord
 from raftmq.client.admin.queues import QueueSettings
 from raftmq.client.queues.message import QueueMessage
@@ -120,13 +122,8 @@ class WatchedQueue:
             attempts_repeat=attempts_repeat,
         )
         async with load.client() as client:
-            while True:
-                try:
-                    await client.queues.set_group(load.topic, self.name, settings)
-                except RaftmqError:
-                    await asyncio.sleep(BACK_OFF_S)
-                else:
-                    return
+            retrying = AsyncRetrying(retry=retry_if_exception_type(RaftmqError), wait=wait_fixed(BACK_OFF_S))
+            await retrying(client.queues.set_group, load.topic, self.name, settings)
 
     async def backlog(self, client: Client) -> int:
         """Return the number of unfinished messages that are not dead-lettered. Raises RaftmqError."""
