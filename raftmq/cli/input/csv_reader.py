@@ -12,7 +12,15 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
-from raftmq.cli.input.csv_dialect import SEP_LINE, Layout, delimiter_name, detect_layout, find, missing_column_error
+from raftmq.cli.input.csv_dialect import (
+    DELIMITERS,
+    SEP_LINE,
+    Layout,
+    delimiter_name,
+    detect_layout,
+    find,
+    missing_column_error,
+)
 from raftmq.cli.input.csv_quoting import OFTEN_UNQUOTED, Quoting, detect_quoting
 from raftmq.cli.input.line_splitter import HEAD_CHARACTERS_MAX, Note, RowError, decode_line
 from raftmq.cli.input.lookahead import Lookahead
@@ -73,10 +81,14 @@ class CsvTable:
         """Yield each row as soon as it is read. Raises RowError with the number of the line."""
         if not self._is_plain_csv:
             self._detect_layout()
+        may_be_title = False
         for fields in self._parse_rows():
             if not self._columns:
                 self._columns = self._parse_header(fields)
+                may_be_title = len(fields) == 1 and not (self.key or self._delimiter or self._is_plain_csv)
                 continue
+            if may_be_title and self._line_number <= HEAD_LINES_MAX:
+                may_be_title = not self._report_unsplit_row(fields[0])
             row = self._build_row(fields)
             if self._rejects_empty_keys and self.key is not None and not row[self.key]:
                 raise RowError(f"the key column '{self.key}' is empty", self._line_number)
@@ -180,6 +192,18 @@ class CsvTable:
             self._print_notice(
                 f"reading quotes as ordinary characters because of line {number}; --quoting csv overrides this"
             )
+
+    def _report_unsplit_row(self, field: str) -> bool:
+        """Warn if a single column contains a delimiter, as a table below a title does. Return whether it did."""
+        found = [
+            name for delimiter, name in DELIMITERS.items() if delimiter != self._layout.delimiter and delimiter in field
+        ]
+        if found:
+            self._print_notice(
+                f"reading a single column, {self._columns[0][:60]!r}, although line {self._line_number} contains "
+                f"{found[0]}; if that name is a title above the header, remove it or name a column with --key"
+            )
+        return bool(found)
 
     def _is_empty_row(self, text: str) -> bool:
         """Return whether all fields are empty and unquoted. In a single-column table, spaces count as text."""

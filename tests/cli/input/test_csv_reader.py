@@ -84,6 +84,14 @@ def test_csv_delimiter_is_detected_despite_other_delimiters_in_fields(text: str,
         assert table(text, key) == [dict(zip(names, values, strict=True))]
 
 
+def test_single_csv_column_that_may_be_a_table_below_a_title_gets_one_notice() -> None:
+    lines = [b"Orders", b"of November", b"id;name", b"1;Ana"]
+    notes: list[str] = []
+    assert list(CsvTable(lines, note=notes.append)) == list(CsvTable(lines, None, ",", note=notes.append))
+    (note,) = notes
+    assert "single column, 'Orders', although line 3 contains semicolons; if that name is a title" in note
+
+
 def test_csv_key_column_city_is_reported_missing_if_the_header_is_city_comma_state() -> None:
     with pytest.raises(RowError, match="there is no column 'City' among 'City, State', Population"):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
