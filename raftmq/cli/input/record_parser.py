@@ -99,10 +99,9 @@ def parse_json_object(line: bytes) -> dict[str, object]:
     """Parse the JSON object of a line. Raises RowError."""
     try:
         fields = json.loads(line)
-    except UnicodeDecodeError:
-        decode_line(line)  # raises a descriptive error
-        raise
     except ValueError as error:
+        if isinstance(error, UnicodeDecodeError):
+            decode_line(line)  # raises a descriptive error, unless NULs made json assume UTF-16 or UTF-32
         if line.startswith(b"["):
             raise _json_array_error() from None
         goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1

@@ -39,6 +39,7 @@ def test_json_lines_are_sent_verbatim_with_a_field_as_key() -> None:
     ("line", "expected_text"),
     [
         (b"{", "invalid JSON"),
+        (b"\0\0\0{abcd", "invalid JSON"),
         (b"[1]", "found an array, but each line must be a JSON object"),
         (b'{"a":1}', "there is no field 'k' among a"),
     ],
