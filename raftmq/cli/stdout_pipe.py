@@ -5,18 +5,17 @@ A record that a group member prints counts as processed only once the reader has
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import select
 import stat
 import sys
 import termios
-from collections.abc import Callable
+
+from raftmq.common.polling import poll_until
 
 AT_ONCE_BYTES = 4_096
 """A pipe that is ready for writing takes this many bytes without blocking."""
-WAIT_MIN_S = 0.001
 WAIT_MAX_S = 0.05
 
 
@@ -34,10 +33,10 @@ async def write_and_wait_for_reader(lines: bytes) -> None:
     polled.register(end, select.POLLOUT)
     left = memoryview(lines)
     while left:
-        await _poll_until(lambda: bool(polled.poll(0)))
+        await poll_until(lambda: bool(polled.poll(0)), every_s=WAIT_MAX_S)
         left = left[os.write(end, left[:AT_ONCE_BYTES]) :]
     if stat.S_ISFIFO(os.fstat(end).st_mode):
-        await _poll_until(lambda: _is_pipe_drained(end, polled))
+        await poll_until(lambda: _is_pipe_drained(end, polled), every_s=WAIT_MAX_S)
 
 
 def _is_pipe_drained(pipe: int, polled: select.poll) -> bool:
@@ -45,10 +44,3 @@ def _is_pipe_drained(pipe: int, polled: select.poll) -> bool:
         raise BrokenPipeError
     unread = fcntl.ioctl(pipe, termios.FIONREAD, bytes(4))
     return int.from_bytes(unread, sys.byteorder) <= AT_ONCE_BYTES
-
-
-async def _poll_until(is_so: Callable[[], bool]) -> None:
-    wait_s = WAIT_MIN_S
-    while not is_so():
-        await asyncio.sleep(wait_s)
-        wait_s = min(2 * wait_s, WAIT_MAX_S)

@@ -9,7 +9,6 @@ import asyncio
 import math
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 
 import grpc
@@ -17,6 +16,7 @@ import grpc.aio
 
 from raftmq.client.types import PartitionOffsets, ReplicaDescription
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.errors import RaftmqError
@@ -36,6 +36,8 @@ DONE_SECONDS = 60.0
 METADATA_SECONDS = 30.0
 COPY_SECONDS = 30.0
 READ_TIMEOUT_MS = 60_000
+
+_poll_cluster = partial(poll_until, every_s=0.1, ignoring=(RaftmqError,))  # no node may have answered yet
 
 
 async def drain(workloads: Workloads) -> None:
@@ -60,19 +62,8 @@ async def _wait_while_backlog_shrinks(backlog: Callable[[], Awaitable[float]]) -
         lowest = min(lowest, await backlog())
         return lowest < before
 
-    while await _poll_until(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
+    while await _poll_cluster(has_shrunk, DONE_SECONDS) and lowest > 0:  # noqa: ASYNC110  polls the cluster
         await asyncio.sleep(AGAIN_S)
-
-
-async def _poll_until(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
-    """Poll until `is_done` returns true. Returns False on timeout."""
-    deadline = asyncio.get_running_loop().time() + seconds
-    while asyncio.get_running_loop().time() < deadline:
-        with suppress(RaftmqError):  # no node has answered yet
-            if await is_done():
-                return True
-        await asyncio.sleep(0.1)
-    return False
 
 
 async def record_final_state(run_context: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
@@ -204,7 +195,7 @@ async def _record_metadata(run_context: RunContext) -> bool:
     async def is_written() -> bool:
         return await is_same(is_last=False) and await is_same(is_last=True)
 
-    return await _poll_until(is_written, METADATA_SECONDS) or await is_same(is_last=True)
+    return await _poll_cluster(is_written, METADATA_SECONDS) or await is_same(is_last=True)
 
 
 Held = dict[NodeId, Sequence[ReplicaDescription]]
@@ -220,7 +211,7 @@ async def _wait_until_converged(run_context: RunContext) -> Held | None:
             held[node] = await run_context.admin.cluster.list_replicas(node, timeout_ms=2_000)
         return _are_replicas_equal(held)
 
-    return held if await _poll_until(is_settled, QUIET_SECONDS) else None
+    return held if await _poll_cluster(is_settled, QUIET_SECONDS) else None
 
 
 def _are_replicas_equal(held: Held) -> bool:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
 Work = Coroutine[Any, Any, object]
-_POLL_SECONDS = 0.05
 
 
 @asynccontextmanager
@@ -41,8 +40,3 @@ async def wait_or_cancel(seconds: float, work: Awaitable[object]) -> bool:
     except TimeoutError:
         return False
     return True
-
-
-async def poll_until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110  the conditions are on counters, which have no events
-        await asyncio.sleep(_POLL_SECONDS)

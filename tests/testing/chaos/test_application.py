@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.application import process_runner
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.experiment import ClusterPlan, Experiment, ExperimentError, load, parse
-from raftmq.testing.chaos.faults.base import poll_until
 from raftmq.testing.chaos.faults.processes import wait_until_stopped
 from raftmq.testing.chaos.report import page, summary
 from raftmq.testing.chaos.verdict import RunOutcome, Verdict, judge

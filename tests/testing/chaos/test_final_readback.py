@@ -71,7 +71,7 @@ async def test_chaos_run_waits_for_consumers_past_the_timeout_only_while_the_bac
     async def time_out_after_one_attempt(is_done: Any, _seconds: float) -> bool:
         return bool(await is_done())
 
-    monkeypatch.setattr(final_readback, "_poll_until", time_out_after_one_attempt)
+    monkeypatch.setattr(final_readback, "_poll_cluster", time_out_after_one_attempt)
     monkeypatch.setattr(final_readback, "AGAIN_S", 0)
     await final_readback._wait_while_backlog_shrinks(backlog)
     assert remaining == left

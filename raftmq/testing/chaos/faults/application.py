@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess
 from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger
 from raftmq.testing.chaos.fault_schema import StrikeApplication
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.faults.base import NotAsPlanned, poll_until
+from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.faults.clients import ClientProcessFault
 from raftmq.testing.chaos.topology import link
 

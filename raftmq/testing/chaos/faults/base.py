@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos.fault_schema import Targeted, Timed
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.fault_targets import NotAsPlanned as NotAsPlanned
@@ -170,16 +171,6 @@ class MountFault[PlanT: Timed](Fault[PlanT]):
     @classmethod
     def unavailable_reason(cls, plan: PlanT, capabilities: Capabilities) -> str:
         return capabilities.why_no_disks
-
-
-async def poll_until(is_so: Callable[[], bool], seconds: float, every_s: float = 0.02) -> bool:
-    """Poll until `is_so` returns true. Returns False on timeout."""
-    deadline = asyncio.get_running_loop().time() + seconds
-    while not is_so():
-        if asyncio.get_running_loop().time() > deadline:
-            return False
-        await asyncio.sleep(every_s)
-    return True
 
 
 def format_nodes(nodes: Iterable[int]) -> str:

@@ -7,6 +7,7 @@ import os
 from contextlib import suppress
 
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.polling import poll_until
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import BURST_TOPIC
 from raftmq.testing.chaos.fault_schema import Burst
@@ -16,7 +17,7 @@ from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import Protocol
 from raftmq.testing.load.connections.base import Address, Queue, User
 from raftmq.testing.load.processes import ControlChannel
-from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
+from raftmq.testing.load.tasks import run_in_background
 from raftmq.testing.load.traffic import Traffic, round_robin_batches
 
 RETENTION_BYTES = 1 << 20
@@ -44,7 +45,7 @@ class BurstSender:
             [traffic.send(round_robin_batches(self.queues, BATCH_RECORDS, RECORD_BYTES), self.in_flight)]
         ):
             await signals.ending.wait()
-            await wait_or_cancel(FIRST_ANSWER_S, poll_until(lambda: bool(traffic.tally.acknowledged)))
+            await poll_until(lambda: bool(traffic.tally.acknowledged), FIRST_ANSWER_S)
         tally = traffic.tally
         return {"acknowledged": len(tally.acknowledged), "rejected": tally.rejected, "closed": tally.closed}
 

@@ -16,12 +16,13 @@ from functools import partial
 
 from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.config import dump
 from raftmq.config.default_paths import environment_without_overrides
 from raftmq.errors import PreconditionFailed, RaftmqError
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
-from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, poll_until
+from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned
 from raftmq.testing.chaos.faults.network import CutFault
 from raftmq.testing.chaos.faults.peer_messages import SilenceFault
 from raftmq.testing.chaos.faults.processes import KillFault

@@ -8,9 +8,10 @@ from __future__ import annotations
 from abc import abstractmethod
 
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.fault_schema import Die
-from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, PreloadFault, poll_until
+from raftmq.testing.chaos.faults.base import Fault, InNodeFault, NotAsPlanned, PreloadFault
 from raftmq.testing.chaos.node_faults import FaultCounterCell, Order, Write
 
 WRITES_SECONDS = 30.0

@@ -16,12 +16,13 @@ from pathlib import Path
 from random import Random
 
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, iterate_block_entries
 from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import BitRot, Damage, DiskFull, FlipBit, PowerCut
-from raftmq.testing.chaos.faults.base import Fault, MountFault, NotAsPlanned, PreloadFault, poll_until
+from raftmq.testing.chaos.faults.base import Fault, MountFault, NotAsPlanned, PreloadFault
 from raftmq.testing.chaos.shim.power_loss import SyncTable
 from raftmq.testing.cluster_launcher import NodeProcesses
 

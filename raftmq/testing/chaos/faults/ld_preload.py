@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import ClassVar
 
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.fault_schema import (
@@ -24,7 +25,7 @@ from raftmq.testing.chaos.fault_schema import (
     Timed,
 )
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults.base import NotAsPlanned, PreloadFault, poll_until
+from raftmq.testing.chaos.faults.base import NotAsPlanned, PreloadFault
 
 
 class SyncErrorFault(PreloadFault[SyncError]):

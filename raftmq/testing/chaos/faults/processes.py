@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.ids import NodeId
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
-from raftmq.testing.chaos.faults.base import Fault, poll_until
+from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.wait_limits import Disruption
 from raftmq.testing.cluster_launcher import NodeProcesses
 

@@ -14,9 +14,10 @@ from typing import NamedTuple
 from raftmq.cli.commands.bench import resource_usage
 from raftmq.cli.commands.bench.load_processes import ControlChannel
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.polling import poll_until
 from raftmq.testing.load.client import QUIET_USER, Client, Protocol
 from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Queue, TrafficCounts
-from raftmq.testing.load.tasks import poll_until, run_in_background, wait_or_cancel
+from raftmq.testing.load.tasks import run_in_background
 
 PAUSE_SECONDS = 0.05
 NORMAL_SENDS = 20
@@ -86,7 +87,7 @@ class Probes:
                     are_normal = all(send.began >= ended and send.ended - send.began <= normal for send in last)
                     return len(last) == NORMAL_SENDS and are_normal
 
-                if await wait_or_cancel(RECOVERY_SECONDS_MAX, poll_until(has_recovered)):
+                if await poll_until(has_recovered, RECOVERY_SECONDS_MAX):
                     slow = [send.ended for send in sends if send.ended - send.began > normal]
                     results.recovery_seconds = max([ended, *slow]) - ended
                 else:

@@ -16,10 +16,11 @@ from itertools import cycle, islice
 
 from raftmq.cli.commands.bench.overload.broker import Broker
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
+from raftmq.common.polling import poll_until
 from raftmq.testing.chaos import shim
 from raftmq.testing.load.client import Client, Protocol, group_queues_by_leader
 from raftmq.testing.load.connections.base import Address, Closed, LoadConnection, Queue, TrafficCounts
-from raftmq.testing.load.tasks import poll_until, run_all, run_in_background, wait_or_cancel
+from raftmq.testing.load.tasks import run_all, run_in_background, wait_or_cancel
 from raftmq.testing.load.traffic import Batch, Traffic, round_robin_batches
 
 SMALL_DIVISOR = 5
@@ -102,7 +103,7 @@ async def catch_up(stage: ScenarioContext) -> None:
     tally = stage.traffic.tally
     wanted = len(tally.acknowledged) * (consumers if is_log else 1)
     async with stage.traffic.run_consumers(stage.assignments(consumers)):
-        await wait_or_cancel(stage.seconds, poll_until(lambda: tally.deliveries >= wanted))
+        await poll_until(lambda: tally.deliveries >= wanted, stage.seconds)
     stage.load = f"{consumers} consumers received {tally.deliveries:,} of {wanted:,} messages"
 
 
@@ -290,7 +291,7 @@ async def dead_node(stage: ScenarioContext) -> None:
     held = TrafficCounts()
     with traffic.clients(workers, tally=held) as clients:
         async with run_in_background(client.hold(replace(queue, address=victim), expiry) for client in clients):
-            await wait_or_cancel(leasing_seconds, poll_until(lambda: len(held.read) >= messages))
+            await poll_until(lambda: len(held.read) >= messages, leasing_seconds)
             # From here on, the fault closes these workers' connections.
             traffic.tally.closed += held.closed
             traffic.tally.first_close = traffic.tally.first_close or held.first_close
@@ -303,7 +304,7 @@ async def dead_node(stage: ScenarioContext) -> None:
     with traffic.clients(workers) as clients:
         async with run_in_background(client.hold(queue, expiry + 3600) for client in clients):
             timeout = expiry - time.monotonic() + max(stage.seconds / 2, 5)
-            await wait_or_cancel(timeout, poll_until(lambda: len(traffic.tally.read) >= messages))
+            await poll_until(lambda: len(traffic.tally.read) >= messages, timeout)
     stage.load = (
         f"the killed node's workers held {len(held.read):,} leases, and {len(held.read & traffic.tally.read):,} of "
         "those messages were delivered again"
