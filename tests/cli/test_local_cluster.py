@@ -216,7 +216,9 @@ async def test_paused_node_counts_as_running_and_can_be_stopped(cluster: LocalCl
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     cluster.pause(N1)
-    while await wait_until_stopped({"node": cluster.pid(N1)}) != {"node": "T"}:  # a signal takes effect asynchronously
+    while await wait_until_stopped({"node": cluster.pid(N1)}) != {
+        "node": "stopped"
+    }:  # a signal takes effect asynchronously
         assert cluster.running == (N1,)
     assert cluster.running == (N1,)
     with pytest.raises(SupervisorError, match=r"node 1 is not ready after \d+ s"):

@@ -11,12 +11,14 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import aiohttp
 import grpc
 import grpc.aio
+import psutil
 
 from raftmq.client import Client, connect
 from raftmq.common.ids import NodeId
@@ -156,7 +158,7 @@ EVERY_S = 1.0
 STEP_S = 0.05
 USAGE_EVERY_S = 5.0
 SCRAPE_TIMEOUT_S = 2.0
-_PAGE = 4096
+_TASKS_METRIC = re.compile(rb"^raftmq_node_tasks (\d+)", re.MULTILINE)
 
 
 async def watch_cpu_contention(processes: NodeProcesses, recorder: Recorder) -> None:
@@ -188,63 +190,62 @@ def _cpu_wait_ns(processes: NodeProcesses) -> dict[int, int]:
 def record_resource_usage(processes: NodeProcesses, recorder: Recorder) -> None:
     """Record the current resource usage of every running node."""
     for node in processes.nodes:
-        with suppress(OSError):  # it has ended
-            recorder.write("resources", node=node, **_read_process_resources(processes.pid(node)))
+        if (pid := processes.pid(node)) is not None:
+            with suppress(OSError, psutil.Error):  # it has ended
+                recorder.write("resources", node=node, **_read_process_resources(pid))
 
 
 async def watch_usage(processes: NodeProcesses, recorder: Recorder) -> None:
     """Record the resource and disk usage of every running node periodically, and the cluster's totals, until
     cancelled."""
-    written: dict[int | None, int] = {}
+    written: dict[int, int] = {}
     while True:
         total = 0
         for node in processes.nodes:
             config = processes.config.node(node)
             disk = await asyncio.to_thread(disk_bytes, config.data_directory)
             total += disk
-            pid = processes.pid(node)
+            if (pid := processes.pid(node)) is None:
+                continue
             tasks = await _count_asyncio_tasks(config.entry.http_port)
-            with suppress(OSError):  # it has ended
+            with suppress(OSError, psutil.Error):  # it has ended
                 recorder.write("usage", node=node, pid=pid, disk=disk, tasks=tasks, **_read_process_resources(pid))
-                written[pid] = _parse_named_number("write_bytes:", Path(f"/proc/{pid}/io").read_bytes()) or 0  # noqa: ASYNC240
+                written[pid] = psutil.Process(pid).io_counters().write_bytes
         recorder.write("disks", used=total, written=sum(written.values()))
         await asyncio.sleep(USAGE_EVERY_S)
 
 
 async def _count_asyncio_tasks(http_port: int) -> int | None:
     """Return the number of a node's asyncio tasks, or None if it does not answer or its release does not tell."""
-    with suppress(OSError):  # which includes a timeout
-        async with asyncio.timeout(SCRAPE_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(HOST, http_port)
-            with closing(writer):
-                writer.write(f"GET /metrics HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n".encode())
-                return _parse_named_number("raftmq_node_tasks", await reader.read())
+    timeout = aiohttp.ClientTimeout(total=SCRAPE_TIMEOUT_S)
+    with suppress(aiohttp.ClientError, TimeoutError):
+        async with aiohttp.request("GET", f"http://{HOST}:{http_port}/metrics", timeout=timeout) as response:
+            if match := _TASKS_METRIC.search(await response.read()):
+                return int(match[1])
     return None
 
 
-def _parse_named_number(name: str, text: bytes) -> int | None:
-    """Return the number that follows `name` at the start of a line."""
-    match = re.search(rf"^{name} (\d+)".encode(), text, re.MULTILINE)
-    return int(match[1]) if match else None
+def _read_process_resources(pid: int) -> dict[str, object]:
+    """Return the threads, open files and resident memory of a process. Raises OSError or psutil.Error if it is gone."""
+    process = psutil.Process(pid)
+    kinds = _count_open_files(pid)
+    return {
+        "threads": process.num_threads(),
+        "files": kinds.total(),
+        "kinds": kinds,
+        "memory": process.memory_info().rss,
+    }
 
 
-def _read_process_resources(pid: int | None) -> dict[str, object]:
-    """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
-    proc_directory = Path(f"/proc/{pid}")
-    threads = len(list((proc_directory / "task").iterdir()))
-    memory = int((proc_directory / "statm").read_text().split()[1]) * _PAGE
-    kinds = _count_open_files(proc_directory)
-    return {"threads": threads, "files": kinds.total(), "kinds": kinds, "memory": memory}
-
-
-def _count_open_files(process: Path) -> Counter[str]:
-    """Count the descriptors of the process whose folder in /proc is `process` by kind, without RocksDB's table files.
+def _count_open_files(pid: int) -> Counter[str]:
+    """Count the descriptors of a process by kind, without RocksDB's table files.
 
     Those grow with the data and with every restart, up to a limit that the store sets. One that stays open after its
-    deletion is a leak, and is counted because the kernel appends "(deleted)" to its name.
+    deletion is a leak, and is counted because the kernel appends "(deleted)" to its name. psutil lists neither such
+    files nor pipes.
     """
     kinds: Counter[str] = Counter()
-    for descriptor in (process / "fd").iterdir():
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # it has been closed
             kinds[_descriptor_kind(descriptor.readlink())] += 1
     del kinds[".sst"], kinds[".blob"]

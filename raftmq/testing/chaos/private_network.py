@@ -11,6 +11,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import psutil
+
 NEEDS = "this fault needs Linux with nftables and iproute2, and either root or unprivileged user namespaces"
 NOT_ENTERED = "this fault needs a private network namespace, which only 'raftmq chaos run' creates"
 MTU_BYTES = 1500
@@ -20,7 +22,7 @@ _created: set[Path] = set()
 
 def enter_namespace() -> None:
     """Move this process, and all that it starts, into a new namespace for good. Raises OSError if it may not."""
-    if len(list(Path("/proc/self/task").iterdir())) > 1:
+    if psutil.Process().num_threads() > 1:
         raise OSError("this process has other threads, which would stay in the machine's network")
     _unshare()
     _created.add(_identify_namespace())

@@ -87,7 +87,7 @@ async def test_chaos_trigger_stops_a_consumer_only_once_and_only_on_the_configur
     assert scene.first.observe(scene.worker, "acknowledged", message_7(group="audit")) is None
     assert scene.first.observe(scene.worker, "acknowledged", message_7()) == trigger
     assert scene.second.observe(scene.worker, "acknowledged", message_7()) is None
-    assert await wait_until_stopped({"worker": scene.pid}) == {"worker": "T"}
+    assert await wait_until_stopped({"worker": scene.pid}) == {"worker": "stopped"}
     assert [event.fired for event in scene.files.events()] == [None, None, None, "acknowledged", None]
 
 

@@ -226,7 +226,7 @@ async def test_chaos_app_pause_and_kill_reach_child_processes_and_the_app_can_be
         await printed
         child = int(worker.last_lines[-1].split()[1])
         worker.pause()
-        assert await wait_until_stopped({"child": child}) == {"child": "T"}
+        assert await wait_until_stopped({"child": child}) == {"child": "stopped"}
         await worker.kill()
         assert await poll_until(lambda: not is_alive(child), 60)
         worker.revive()

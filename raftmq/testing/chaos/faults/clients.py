@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 
 import grpc
 import grpc.aio
+import psutil
 
 from raftmq.common.tls.client import open_channel
 from raftmq.testing.chaos.fault_schema import SlowConsumers, StrikeApplication, StrikeWorkers
@@ -140,7 +141,7 @@ class ClientProcessFault[StrikeT: (StrikeWorkers, StrikeApplication)](Fault[Stri
             for process in processes:
                 process.pause()
             states = self.proof.evidence["states"] = await wait_until_stopped(pids)
-            self.proof.fired = set(states.values()) == {"T"}
+            self.proof.fired = set(states.values()) == {psutil.STATUS_STOPPED}
 
     async def _cut_client_links(self, names: Sequence[str]) -> None:
         proxies = require_proxies(self.run_context)

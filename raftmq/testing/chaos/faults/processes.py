@@ -18,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from raftmq.common.ids import NodeId
 from raftmq.common.polling import poll_until
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
@@ -59,7 +61,7 @@ class PauseFault(Fault[Pause]):
             {str(node): pid for node, pid in chosen.items()}
         )
         self.confirm_role_at_stop()
-        self.proof.fired = set(states.values()) == {"T"}
+        self.proof.fired = set(states.values()) == {psutil.STATUS_STOPPED}
 
     async def heal(self) -> None:
         for node in self.targets:
@@ -69,24 +71,24 @@ class PauseFault(Fault[Pause]):
 
 def are_gone(pids: Iterable[int | None]) -> bool:
     """Return whether all these processes existed and are now gone."""
-    return all(pid is not None and not _process_state(pid).isalpha() for pid in pids)
+    return all(pid is not None and not psutil.pid_exists(pid) for pid in pids)
 
 
 async def wait_until_stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
-    """Return the states of processes that were sent SIGSTOP, by name, waiting up to a second for each to be "T"."""
+    """Return the states of processes that were sent SIGSTOP, by name, waiting up to a second for each to stop."""
 
     def states() -> dict[str, str]:
         return {name: _process_state(pid) for name, pid in pids.items()}
 
-    await poll_until(lambda: set(states().values()) == {"T"}, 1.0)
+    await poll_until(lambda: set(states().values()) == {psutil.STATUS_STOPPED}, 1.0)
     return states()
 
 
 def _process_state(pid: int | None) -> str:
-    """Return the state letter of a process from ``/proc``, or "-" if the process does not exist."""
+    """Return the status of a process, such as "stopped", or "-" if the process does not exist."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
+        return "-" if pid is None else psutil.Process(pid).status()
+    except psutil.NoSuchProcess:
         return "-"
 
 
@@ -251,7 +253,8 @@ def _cpu_run_and_wait_ns(pid: int) -> tuple[int, int]:
 
 
 def _pin_to_cpus(pid: int, cpus: set[int]) -> None:
-    """Pin all threads of a process to `cpus`. Raises OSError if that fails."""
-    for thread in Path(f"/proc/{pid}/task").iterdir():
-        with suppress(ProcessLookupError):  # a thread that ends meanwhile
-            os.sched_setaffinity(int(thread.name), cpus)
+    """Pin all threads of a process to `cpus`, unless it has exited. Raises OSError if that fails."""
+    with suppress(psutil.NoSuchProcess):
+        for thread in psutil.Process(pid).threads():
+            with suppress(ProcessLookupError):  # a thread that ends meanwhile
+                os.sched_setaffinity(thread.id, cpus)

@@ -14,7 +14,7 @@ _LABELS = {
     "processes": "process ids",
     "printed_by": "id of the process that printed it",
     "pid": "process id",
-    "states": "process states (T means stopped)",
+    "states": "process states",
 }
 
 
