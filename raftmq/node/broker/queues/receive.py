@@ -183,21 +183,20 @@ class ReceiveMethod:
         group = await self._find_or_create_group(request, context)
         if group is None:
             return queue_pb2.ReceiveResponse(header=self._view.header(partition.group))
+        responses = Reservation(self._dispatcher.budget, Purpose.RESPONSES)
         asked = ReceiveRequest(
-            request.worker,
-            request.max_messages or 1,
-            Reservation(self._dispatcher.budget, Purpose.RESPONSES).affordable_bytes(
-                request.max_bytes or READ_BYTES_DEFAULT
-            ),
-            lease_ms_of(request, group.settings.lease_ms),
-            context.wait_ms(max_wait_ms(request)),
-            request.attempt_id,
-            request.leave,
-            request.key_run_max,
-            request.reuse_attempt_id,
-            request.worker_weight or 1,
-            request.worker_priority,
-            request.lease_grace,
+            worker=request.worker,
+            messages=request.max_messages or 1,
+            bytes=responses.affordable_bytes(request.max_bytes or READ_BYTES_DEFAULT),
+            lease_ms=lease_ms_of(request, group.settings.lease_ms),
+            wait_ms=context.wait_ms(max_wait_ms(request)),
+            attempt_id=request.attempt_id,
+            leaves=request.leave,
+            run_max=request.key_run_max,
+            reuses_id=request.reuse_attempt_id,
+            weight=request.worker_weight or 1,
+            priority=request.worker_priority,
+            wants_grace=request.lease_grace,
         )
         leader = await self._view.queues.group(partition.group, group)
         limit_ms = context.cap_to_remaining(LIMIT_MS)

@@ -171,8 +171,8 @@ class OffsetHandlers:
         """Commit a consumer group's offsets, and return the error code of each (topic, partition) whose offset was
         rejected.
 
-        Without `rewind`, or before cluster version 8, a non-member moves an offset backwards by resetting the group,
-        which also overrides the offsets of open transactions. This can raise GroupError and RaftmqError.
+        Without `rewind`, a non-member moves an offset backwards by resetting the group, which also overrides the
+        offsets of open transactions. This can raise GroupError and RaftmqError.
         """
         refused: Sequence[groups_pb2.RefusedOffset]
         is_forwarded = bool(commit.member_id) and not commit.rewind
