@@ -59,6 +59,14 @@ IN_EXIT_HANDLER = """
 import atexit, sys, raftmq.blocking
 atexit.register(lambda: raftmq.blocking.connect(sys.argv[1]).open().producer("bills").open().post(b"0"))
 """
+IN_LAST_EXIT_HANDLER = """
+import atexit, sys
+
+@atexit.register
+def report():
+    import raftmq.blocking
+    raftmq.blocking.connect(sys.argv[1]).open().producer("bills").open().post(b"0")
+"""
 REJECTED = Fault(refuse=errors.CorruptBatch("as planned"))
 
 
@@ -108,7 +116,11 @@ async def test_child_of_multiprocessing_delivers_its_records_or_fails(cluster: C
     assert (await run(IN_CHILD, cluster))[0] == 1
 
 
-@pytest.mark.parametrize("source", [CANCELLED, IN_EXIT_HANDLER], ids=["cancelled", "in an exit handler"])
+@pytest.mark.parametrize(
+    "source",
+    [CANCELLED, IN_EXIT_HANDLER, IN_LAST_EXIT_HANDLER, IN_LAST_EXIT_HANDLER + "import raftmq.blocking"],
+    ids=["cancelled", "in an exit handler", "imported by an exit handler", "in an earlier exit handler"],
+)
 async def test_process_succeeds_only_if_its_record_is_stored(cluster: Cluster, source: str) -> None:
     bills = cluster.create("bills")[0]
     assert (await run(source, cluster))[0] == 0

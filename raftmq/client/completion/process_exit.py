@@ -27,7 +27,18 @@ _unclosed: dict[Unclosed, asyncio.AbstractEventLoop] = {}
 _hidden_failures: deque[Callable[[], RaftmqError | None]] = deque(maxlen=100)
 """Each returns the error of a closed producer's failure, unless the program has taken it by now."""
 _registered_in = 0
-"""The id of the process that has registered `_close_all`. A forked child inherits objects that are not its own."""
+"""The id of the process that has registered the handler. A forked child inherits objects that are not its own."""
+
+
+class _ExitHandler:
+    """Runs once more when ``atexit`` drops it, which is after all exit handlers. They may have left something open too,
+    and ``atexit`` does not call a handler that one of them has registered by importing raftmq.
+    """
+
+    def __call__(self) -> None:
+        _close_all()
+
+    __del__ = __call__
 
 
 def _register() -> None:
@@ -36,7 +47,7 @@ def _register() -> None:
         _registered_in = os.getpid()
         _unclosed.clear()
         _hidden_failures.clear()
-        atexit.register(_close_all)
+        atexit.register(_ExitHandler())
 
 
 def watch(objects: Unclosed, loop: asyncio.AbstractEventLoop) -> None:
@@ -59,6 +70,7 @@ def _close_all() -> None:
     errors = [error for objects, loop in list(_unclosed.items()) if (error := _close(objects, loop)) is not None]
     errors += filter(None, (find_error() for find_error in _hidden_failures))
     _unclosed.clear()
+    _hidden_failures.clear()
     for error in errors:
         print("raftmq: the program has ended with unfinished work:", *format_exception_only(error), file=sys.stderr)
     if errors:
@@ -95,7 +107,8 @@ def _fail_process() -> None:
     if multiprocessing is not None and multiprocessing.parent_process() is not None:
         sys.stdout.flush()
         os._exit(1)
-    vars(sys)["_raftmq_failed_exit"] = _FailedExit()
+    if "_raftmq_failed_exit" not in vars(sys):
+        vars(sys)["_raftmq_failed_exit"] = _FailedExit()
 
 
 _register()  # as early as possible, so that it runs after the program's own exit handlers
