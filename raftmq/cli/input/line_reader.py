@@ -21,7 +21,7 @@ from raftmq.cli.input.lookahead import ChunkStream, Lookahead, peek_signature
 
 STDIN = Path("-")
 CHUNK_BYTES = 64 * 1024
-_BATCHES_AHEAD = 2
+_BATCHES_AHEAD = 4
 _GZIP = b"\x1f\x8b\x08"
 
 Unreadable = (OSError, EOFError, zlib.error)
@@ -77,7 +77,7 @@ async def read_rows[Row](
         arguments = file, reading, parse, ahead
         threading.Thread(target=_parse_into_queue, args=arguments, name=f"read {file}", daemon=True).start()
         try:
-            while (item := await asyncio.to_thread(ahead.get)) is not None:
+            while (item := await _take(ahead)) is not None:
                 if isinstance(item, list):
                     yield item
                 elif isinstance(item, Exception):
@@ -100,6 +100,11 @@ def read_chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lam
     else:
         note("the input looks like gzip, but is sent unchanged; decompress it with gunzip -c")
         yield from chunks
+
+
+async def _take[Item](ahead: queue.Queue[Item]) -> Item:
+    """Take the next item. Waiting in another thread is slow, so that is done only if no item is ready."""
+    return await asyncio.to_thread(ahead.get) if ahead.empty() else ahead.get()
 
 
 def _parse_into_queue[Row](
