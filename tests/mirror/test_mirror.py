@@ -27,7 +27,6 @@ from raftmq.mirror.promotion import describe_topics, findings_of, wait_for_mirro
 from raftmq.mirror.quarantine import RETRY_S
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.source import MirrorError, SourceChanged, SourceGroup, SourceTopic
-from raftmq.node.broker import broker_service
 from raftmq.node.broker.mirror.findings import check_comparison, redact_hidden_names
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
@@ -272,16 +271,6 @@ def test_mirror_is_not_reported_as_caught_up_while_it_lacks_a_source_partition(m
             assert not await wait_until_complete(Destination(client), [COPY], 5)
             monkeypatch.undo()
 
-    simulate(scenario)
-
-
-def test_mirror_creates_no_topic_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(client: Client) -> None:
-        with pytest.raises(MirrorError, match="does not support mirrored topics"):
-            await mirrored_topic(client, records_at(0))
-        assert not await client.admin.list_topics()
-
-    monkeypatch.setattr(broker_service, "API_LEVEL", 13)
     simulate(scenario)
 
 

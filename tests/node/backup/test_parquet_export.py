@@ -71,7 +71,7 @@ async def test_parquet_export_of_a_compacted_topic_has_compacted_and_newer_recor
         node.maintenance.compactor.little_ms = 0
     for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
         write(key, value)
-    world.compact(CompactionSettings(includes_newest=True))
+    world.compact(CompactionSettings())
     assert world.run(8 * TRIM_INTERVAL, lambda: settled(world) and world.group(2).compaction_state.segment is not None)
     write(b"b", b"4")
     assert (await back_up(source, tmp_path / "b")).has_bases

@@ -13,8 +13,8 @@ from raftmq.protocols.kafka.authorized_operations import NOT_REQUESTED, AclOpera
 
 def test_read_acl_is_reported_as_read_and_describe_operations() -> None:
     rules = with_rules({}, [Rule("billing", Resource.TOPIC, "orders", allow=Operation.READ)])
-    calls = SimpleNamespace(authorizer=SimpleNamespace(permissions=Permissions([], lambda: rules)))
-    session: Any = SimpleNamespace(calls=calls, caller=Caller.user("billing"))
+    node = SimpleNamespace(authorizer=SimpleNamespace(permissions=Permissions([], lambda: rules)))
+    session: Any = SimpleNamespace(node=node, caller=Caller.user("billing"))
     expected = 1 << AclOperation.READ | 1 << AclOperation.DESCRIBE | 1 << AclOperation.DESCRIBE_CONFIGS
     assert authorized_operations(session, Resource.TOPIC, "orders", requested=True) == expected
     assert authorized_operations(session, Resource.TOPIC, "wages", requested=True) == 0

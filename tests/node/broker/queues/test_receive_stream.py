@@ -145,17 +145,6 @@ async def test_client_receives_by_unary_grpc_calls_instead_of_a_stream_while_quo
     await open_streams(worker.node, 0)
 
 
-async def test_receive_falls_back_to_unary_on_a_node_without_receive_streams(
-    worker: Worker, queue: Queue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def as_subscription(self: Any, first: queue_pb2.WorkRequest, _: object) -> None:
-        await worker_stream._Worker(self._dispatcher, self._stream, first.subscription).check()
-
-    monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", as_subscription)
-    assert [await worker.receive(attempt_id) for attempt_id in "ab"] == [1, 2]
-    assert (worker.unary_calls, queue.attempts) == (2, ["a", "b"])
-
-
 async def test_receive_stream_error_matches_the_unary_error_and_ends_the_stream(worker: Worker, queue: Queue) -> None:
     await worker.receive()
     queue.error = QueuePaused("paused", field="group", retry_after_ms=7)

@@ -209,7 +209,7 @@ async def test_write_txn_markers_aborts_via_the_coordinator_if_known_else_at_the
     async def end_transaction(group: int, end: Any, timeout_ms: int) -> None:
         ended.append((group, end.producer_id, end.epoch, end.commit))
 
-    local_partitions: Any = tools._view.local_partitions
+    local_partitions: Any = tools._node.partitions
     local_partitions.end_transaction = end_transaction
     (marker,) = (await tools.write_txn_markers(markers(commit=commit), 1, session))["markers"]
     assert marker["topics"][0]["partitions"] == [{"partition_index": 0, "error_code": code}]
