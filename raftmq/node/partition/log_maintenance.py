@@ -369,7 +369,19 @@ class LogMaintenance:
         if self._lacks_queue_group(replica):
             return False
         retention = self._retention.get(replica.id)
+        if retention is not None and replica.id not in self._groups_removing_acked and replica.can_serve():
+            self._announce_expired(replica, retention, now, wall_ms)
         return self._propose_trim(replica, retention, now, wall_ms) or self._compact(replica, now, wall_ms)
+
+    def _announce_expired(self, replica: Replica, retention: Retention, now: Tick, wall_ms: int) -> None:
+        """Have new consumer groups directed past the expired records that were retained for all groups."""
+        positions = self.consumed_positions
+        if (queues := positions.queues(replica.id)) is None or not queues.retains_for_all_groups():
+            return
+        retention = replace(retention, kept_from=positions.first_offset_to_keep(replica.id, now))
+        wall_ms = replica.stamp(now, wall_ms).wall_ms
+        if gone := _count_expired_extents(replica.extents, retention, replica.machine.log_start_offset, wall_ms):
+            positions.expired_below[replica.id] = replica.extents[gone - 1].next_offset
 
     def _next_work_in_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
         """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and
@@ -441,7 +453,9 @@ class LogMaintenance:
             done_below = max(_consumed_trim_offset(replica, agreed), replica.machine.log_start_offset)
             retention = replace(retention or Retention(), done_below=done_below, kept_from=kept_from)
         elif retention is not None and queues:
-            retention = replace(retention, kept_from=self.consumed_positions.first_offset_to_keep(replica.id, now))
+            if (kept_from := self.consumed_positions.first_offset_to_keep(replica.id, now)) is not None:
+                kept_from = self.consumed_positions.safe_deletion_offset(replica.id, replica.node.term, kept_from)
+            retention = replace(retention, kept_from=kept_from)
         if retention is not None and retention.keeps_unfinished:
             if queues and queues.retaining_groups():
                 retention = replace(retention, ageless_from=queues.finished_below_offset())

@@ -68,6 +68,17 @@ def test_enabling_compaction_later_keeps_acked_keys_for_new_consumer_groups(pric
     assert prices.fetch(prices.lead, 0).bounds.group_start_offset == 0
 
 
+def test_retention_for_all_groups_directs_new_groups_past_expired_records_first(prices: Prices) -> None:
+    """Otherwise it could remove the records of a group that began after the coordinators were last polled."""
+    prices.add_group(QueueSettings(retention="all_groups"))
+    prices.alter(cleanup_policy="compact_delete", retention_ms=3_600_000)
+    prices.write_and_acknowledge()
+    positions = prices.node_core(prices.lead).maintenance.consumed_positions
+    prices.alter(retention_ms=1_000)
+    prices.until(lambda: prices.machine.log_start_offset > 0)
+    assert positions.start(GROUP, prices.group(prices.lead, GROUP).node.term) == len(PRICES)
+
+
 def test_delete_on_ack_removes_nothing_while_topic_settings_are_unknown(prices: Prices) -> None:
     prices.add_group(QueueSettings(retention="delete_on_ack"))
     prices.pass_time(1)

@@ -18,7 +18,7 @@ force, on every replica and after each entry.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import merge
 from itertools import chain, islice
@@ -473,15 +473,19 @@ class ConsumedPositions:
         are no consumer groups."""
         self._announced_start_offsets: Starts = {}
         self._confirmed_start_offsets: Starts = {}
+        self.expired_below: dict[GroupId, Offset] = {}
+        """How far retention is about to remove records, in partitions where an acknowledgement removes none."""
 
-    def announce_start_offsets(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Set the offset at which new consumer groups start to just after the acknowledged records that are about to be
+    def announce_start_offsets(self, groups: Collection[GroupId], now: Tick) -> Starts:
+        """Set the offset at which new consumer groups start to just after the finished records that are about to be
         deleted, and return it for each partition in `groups`. This is the first step of deleting those records safely.
         """
+        self.expired_below = {group: self.expired_below[group] for group in groups if group in self.expired_below}
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
             replica = self._find_replica(group)
-            done_below = self.acknowledged_below(group, now)
+            if (done_below := self.acknowledged_below(group, now)) is None:
+                done_below = self.expired_below.get(group)
             # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
             if replica is not None and replica.is_leader and done_below is not None:
                 start = replica.node.term, done_below
@@ -572,7 +576,7 @@ class ConsumedPositions:
         return needed if consumers.lowest is None else min(needed, consumers.lowest)
 
     def safe_deletion_offset(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
-        """Return the offset below which the leader of `term` may delete acknowledged records without affecting a
+        """Return the offset below which the leader of `term` may delete finished records without affecting a
         consumer group that has just been created.
 
         This is `done_below`. If records are retained for all groups, it is capped at the start offset for new groups as
