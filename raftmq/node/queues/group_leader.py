@@ -308,6 +308,7 @@ class GroupLeader:
         state = self.state
         self._is_first_call_blocked = False
         self.sweeper.resume()
+        self._inherited_leases.forget_if_ended(state)
         if self.suspects.holders:
             self.suspects.forget_settled()
         if self.watchers and not self.is_idle:

@@ -22,6 +22,11 @@ class InheritedLeases:
             if lease.outstanding and not lease.origin and not lease.producer_id:
                 self._lease_ids_by_attempt_tag[lease.secret[-TAG_BYTES:]] = number
 
+    def forget_if_ended(self, state: QueueGroup | None) -> None:
+        """Forget the leases once none is left. Most are never asked for, because their response did arrive."""
+        if self._lease_ids_by_attempt_tag and (state is None or not state.leases.outstanding):
+            self._lease_ids_by_attempt_tag.clear()
+
     def take(self, attempt_id: str, state: QueueGroup | None, log_tick: int) -> ReceiveLease | None:
         """Return what is left of the lease that the call with `attempt_id` got, or None. Each is returned only once."""
         if not self._lease_ids_by_attempt_tag or state is None:
