@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftmq.testing.sim.world.process import Process
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.network import Network
+
+ACCEPT_CHECK_S = 1.0
+"""How often a client whose connection has not been accepted checks whether the node's process has died."""
 
 
 class SimSocket(asyncio.Transport):
@@ -137,5 +141,9 @@ async def connect(network: Network, client: Process, node: int, port: int, proto
         client.post(accepted.set)
 
     server.post(accept)
-    await accepted.wait()
+    while not accepted.is_set():
+        if network.find(node) is not server:
+            raise ConnectionResetError(f"node {node} ended before it accepted the connection")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(accepted.wait(), ACCEPT_CHECK_S)
     return socket
