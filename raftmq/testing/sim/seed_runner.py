@@ -36,6 +36,8 @@ from raftmq.testing.sim.world.network import NetworkConditions
 PACKAGE = Path(__file__).parents[2]
 APART = ("__main__.py", "blocking.py", "cli", "server", "testing/chaos")
 """The parts of the package that no simulation runs. Any other module can affect the result of a seed."""
+SERVER_FILES = (PACKAGE / "server/__init__.py", PACKAGE / "server/front_ends.py")
+"""The exceptions, which a simulation does run."""
 
 WORTH_REACHING = (
     "leaders elected", "leader changes with uncommitted entries", "truncations", "suspect disks",
@@ -80,7 +82,7 @@ SEEDS_A_PROCESS = 1_000
 
 def simulated_source_files() -> Iterator[Path]:
     for file in sorted(PACKAGE.rglob("*.py")):
-        if not any(file.is_relative_to(PACKAGE / part) for part in APART):
+        if file in SERVER_FILES or not any(file.is_relative_to(PACKAGE / part) for part in APART):
             yield file
 
 

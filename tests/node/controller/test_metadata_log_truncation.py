@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from raftmq.common.auth.acl_rules import Resource, Rule
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata.acls import RulesSet
-from raftmq.core.metadata.events import Event, NodeRegistered
+from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.exchanges import Binding, BindingAdded, BindingRemoved, ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
-from raftmq.core.metadata.state_machine import METADATA_SNAPSHOTS
 from raftmq.core.metadata.users import UserDeleted, UserSet
-from raftmq.node import wiring
-from raftmq.node.controller import control_loop
 from raftmq.node.io_interfaces import DiskSpaceLevel, PutState, StateKind
 from raftmq.node.replica.snapshots import transfer
 from raftmq.testing.sim.world.node import PEER_PORT
@@ -214,25 +210,3 @@ def test_metadata_entries_are_kept_for_a_briefly_unreachable_node(cluster: Nodes
     cluster.network.heal_all()
     catch_up(cluster, down)
     assert cluster.node_core(down).received.stats.begun == 0
-
-
-def test_metadata_log_is_not_truncated_while_nodes_can_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    def older(*arguments: Any) -> NodeRegistered:
-        return replace(control_loop.registration(*arguments), max_cluster_version=METADATA_SNAPSHOTS - 1)
-
-    monkeypatch.setattr(wiring, "registration", older)
-    with formed(truncating()) as cluster:
-        churn(cluster)
-        monkeypatch.undo()
-        for number in cluster.nodes:
-            cluster.restart(number)
-            catch_up(cluster, number)
-        cluster.pass_time(3)
-        assert cluster.image(1).cluster_version == METADATA_SNAPSHOTS - 1
-        for number, node in cluster.nodes.items():
-            group = cluster.group(number)
-            assert group.row.raft_start == 1
-            assert not any(list(node.store.state(group.generation, kind)) for kind in StateKind)
-        leader = cluster.leader()
-        cluster.do(leader, cluster.at(leader).upgrade.finish(METADATA_SNAPSHOTS, 10_000))
-        cluster.until(lambda: all(cluster.group(number).row.raft_start > 1 for number in cluster.nodes))

@@ -17,9 +17,7 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() -> None:
-    context: Any = SimpleNamespace(
-        is_closing=False, calls=SimpleNamespace(scheduler=Scheduler(), budget=MemoryBudget())
-    )
+    context: Any = SimpleNamespace(is_closing=False, node=SimpleNamespace(scheduler=Scheduler(), budget=MemoryBudget()))
     asked = asyncio.Semaphore(0)
     may_answer = asyncio.Event()
     writers = []

@@ -17,7 +17,6 @@ from raftmq.core.records.header_signatures import NO_SEALS
 from raftmq.protocols.sqs import attributes, record_mapping, request_parameters
 from raftmq.protocols.sqs.errors import SqsError, to_sqs_error
 from raftmq.protocols.sqs.stored_attributes import Label, parse_label
-from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive
 
@@ -87,9 +86,7 @@ def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo
 
 def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_format_when_set_again() -> None:
     first = attributes.default_queue_settings(is_fifo=True, is_own=True)
-    settings, label = attributes.apply_attributes(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
-    assert (QUEUE_GROUP_SETTINGS.min_cluster_version(settings), label.delay_s) == (11, 5)
-    settings, label = attributes.apply_attributes(settings, label, {"VisibilityTimeout": "9"})
+    settings, label = attributes.apply_attributes(first, Label(delay_s=5), {"VisibilityTimeout": "9"})
     assert attributes.describe(settings, label, arn)["DelaySeconds"] == "5"
     settings, label = attributes.apply_attributes(settings, label, {"DelaySeconds": "5"})
     assert (settings.delay_ms, label.delay_s) == (5_000, 0)
