@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from hashlib import blake2b
 from typing import Any, cast
@@ -59,6 +59,15 @@ def acl_identities(rule: Rule) -> Iterator[Identity]:
     """
     for effect, operations in (("allow", rule.allow), ("deny", rule.deny)):
         yield from (("acl", rule.key, effect, operation) for operation in operation_names(operations))
+
+
+def rules_among(identities: Iterable[Any], users: Container[str]) -> list[Rule]:
+    """Return the ACL rules of `users` that ``acl_identities`` has turned into some of the `identities`."""
+    rules: dict[object, Rule] = {}
+    for _, key, effect, operation in (one for one in identities if one[0] == "acl" and one[1][0] in users):
+        rule = rules.get(key) or Rule(*key)
+        rules[key] = replace(rule, **{effect: getattr(rule, effect) | Operation[operation.upper()]})
+    return list(rules.values())
 
 
 def with_only_acls(resource: Resource, parts: Collection[Identity]) -> Resource:

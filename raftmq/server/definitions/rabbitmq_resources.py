@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import rule_to_proto
+from raftmq.common.auth.acl_rules import EVERYONE, Rule, rule_to_proto
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.virtual_hosts import VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
@@ -24,13 +24,20 @@ from raftmq.definitions.resources import (
     constant_request_factory,
     exchange_settings,
     policy_settings,
+    rules_among,
 )
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.server.definitions.rabbitmq import export_schema
-from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan, PlannedUser, access_plan_of
+from raftmq.server.definitions.rabbitmq.access_plan import NO_PURGE, AccessPlan, PlannedUser, access_plan_of
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
+from raftmq.server.definitions.rabbitmq.purge_permission import (
+    ALREADY_ALTERS,
+    adds_alter_access,
+    purging_rule,
+    without_purging,
+)
 from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources
 from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
@@ -177,23 +184,32 @@ def _planned_acls(user: PlannedUser) -> list[Identity]:
 
 def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
     """Yield the users and ACL rules to create. Each user's rules are added in one request, so that the allow rules
-    never apply without the deny rules.
+    never apply without the deny rules. The permission to purge follows alone, because it may have to be left out.
     """
     for name, user in plan.users.items():
-        conflict = None
         if user.make_verifiers is not None:
-            resource = user_resource(name, user)
-            conflict = resource.conflict
-            yield resource
-        if user.rules:
-            request = rules_pb2.AddRulesRequest(rules=map(rule_to_proto, user.rules.values()))
-            yield Resource(
-                f"ACLs for {name}",
-                ("acls", *_planned_acls(user)),
-                rpc_methods.ADD_RULES,
-                constant_request_factory(request),
-                conflict=conflict,
-            )
+            yield user_resource(name, user)
+        rules = list(user.rules.values())
+        basic = without_purging(rules)
+        if basic:
+            yield _acls_resource(f"ACLs for {name}", basic, partial(_acl_conflict, name, user, basic, ALREADY_ALTERS))
+        if basic != rules:
+            conflict = partial(_acl_conflict, name, user, rules, NO_PURGE)
+            yield _acls_resource(f"permission to purge for {name}", [purging_rule(name)], conflict)
+
+
+def _acls_resource(title: str, rules: list[Rule], conflict: Callable[[Collection[Identity]], str]) -> Resource:
+    request = constant_request_factory(rules_pb2.AddRulesRequest(rules=map(rule_to_proto, rules)))
+    parts = (identity for rule in rules for identity in acl_identities(rule))
+    return Resource(title, ("acls", *parts), rpc_methods.ADD_RULES, request, conflict=conflict)
+
+
+def _acl_conflict(name: str, user: PlannedUser, added: list[Rule], why: str, existing: Collection[Identity]) -> str:
+    """Return why the user cannot be created, or `why` if the `added` rules would let it purge too much, or ""."""
+    may_conflict = user.make_verifiers is not None and not user.is_administrator
+    if may_conflict and (conflict := _user_conflict(name, user, (), existing)):
+        return conflict
+    return why if adds_alter_access(name, rules_among(existing, (name, EVERYONE)), added) else ""
 
 
 def _build_set_user_request(name: str, make_verifiers: Callable[[], tuple[Verifier, ...]]) -> access_pb2.SetUserRequest:

@@ -91,7 +91,21 @@ def test_rabbitmq_import_reports_a_conflict_for_a_user_whose_name_already_has_ac
     rule = Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))
     on_leader(cluster, call(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest(rules=[rule_to_proto(rule)])))
     export = {"users": [user("backup", "a"), user("ann", "b")], "permissions": [permission("backup")]}
-    assert states(cluster, tmp_path, export, call, dry_run=True) == ["different", "different", "missing"]
+    assert states(cluster, tmp_path, export, call, dry_run=True) == [*["different"] * 3, "missing"]
+
+
+@pytest.mark.parametrize(
+    ("name", "owns_first", "expected"), [("eve", False, ["created", "different"]), ("max", True, ["different"])]
+)
+def test_second_file_does_not_let_a_user_purge_what_it_may_only_read(
+    cluster: FrontEndCluster, tmp_path: Path, name: str, owns_first: bool, expected: list[str]
+) -> None:
+    owner = permission(name, "/", "^own", "^own", "^own")
+    reader = permission(name, "/", "", "", "^other")
+    first, second = (owner, reader) if owns_first else (reader, owner)
+    call = broker(cluster)
+    assert set(states(cluster, tmp_path, {"users": [user(name, "a")], "permissions": [first]}, call)) == {"created"}
+    assert states(cluster, tmp_path, {"users": [user(name, "a")], "permissions": [second]}, call)[1:] == expected
 
 
 def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_imported_queues(

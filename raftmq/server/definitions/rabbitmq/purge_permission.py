@@ -31,18 +31,29 @@ def drop_unsafe_purge_rules(plan: AccessPlan, present: Iterable[Rule]) -> None:
         by_user[rule.user].append(rule)
     for name, user in plan.users.items():
         existing = [*by_user[name], *by_user[EVERYONE]]
-        if not _adds_alter_access(name, existing, user.rules.values()):
+        if not adds_alter_access(name, existing, user.rules.values()):
             continue
-        if (group := user.rules.get((Resource.GROUP, GROUP))) is not None:
-            user.rules[Resource.GROUP, GROUP] = replace(group, allow=group.allow & ~ALTER)
-        if _adds_alter_access(name, existing, user.rules.values()):
+        user.rules = {(rule.resource, rule.name): rule for rule in without_purging(user.rules.values())}
+        if adds_alter_access(name, existing, user.rules.values()):
             user.rules.clear()
             plan.left_out.add("permissions", ALREADY_ALTERS, name)
         else:
             plan.left_out.add("permissions to purge queues", NO_PURGE, name)
 
 
-def _adds_alter_access(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
+def purging_rule(user: str) -> Rule:
+    return Rule(user, Resource.GROUP, GROUP, allow=ALTER)
+
+
+def without_purging(rules: Iterable[Rule]) -> list[Rule]:
+    """Return `rules` without the permission of ``purging_rule``."""
+    return [
+        replace(rule, allow=rule.allow & ~ALTER) if rule.key == purging_rule(rule.user).key else rule for rule in rules
+    ]
+
+
+def adds_alter_access(user: str, existing: list[Rule], added: Iterable[Rule]) -> bool:
+    """Return whether the `added` rules would let the user purge another queue that it may not read and delete."""
     merged = {rule.key: rule for rule in existing}
     for rule in added:
         existing_rule = merged.get(rule.key, rule)
