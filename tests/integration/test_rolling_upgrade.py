@@ -99,7 +99,7 @@ def released_cluster(tmp_path: Path, released_python: str) -> Iterator[LocalClus
 
 
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
-@pytest.mark.parametrize("release", [RELEASES[2], RELEASES[-2]], ids=lambda release: release.version)
+@pytest.mark.parametrize("release", RELEASES[-3:-1], ids=lambda release: release.version)
 async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
     release, released_python, released_cluster
 ):
