@@ -121,7 +121,7 @@ def version_line(version: ClusterVersion, nodes: Sequence[ClusterNodeDescription
         return f"{line}; {upgrade_hold_message(version.hold)}"
     if version.newest > version.version:
         waits_for = f"version {version.newest} waits for {', '.join(waits) or 'the controller'}"
-        return f"{line}; {waits_for}; until it is enabled, nodes can be rolled back to their previous release"
+        return f"{line}; {waits_for}; until it is enabled, nodes can be rolled back by one release"
     return f"{line}; the next version would wait for {', '.join(waits)}" if waits else line
 
 

@@ -11,6 +11,7 @@ from statistics import median_low
 
 from raftmq.common.durations import describe_duration
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.releases import describe_outdated_nodes, is_outdated
 from raftmq.health import saturation
 from raftmq.health.merge_reports import Survey
 from raftmq.health.tls_migration import commands, missing_acl_rules, steps_before_acls, with_commands
@@ -106,6 +107,12 @@ class ClusterSnapshot:
     def foreign_nodes(self) -> list[int]:
         """The unreachable nodes that reject the calls of this cluster, as a node does after it has lost its disk."""
         return [node for node in self.unreachable_nodes if _CALL_FROM_ANOTHER_CLUSTER in self.silent[node]]
+
+    @property
+    def outdated_nodes(self) -> list[int]:
+        """The nodes whose release the others refuse."""
+        outdated = sorted(node for node, view in self.node_views.items() if is_outdated(view.software_version))
+        return outdated if len(outdated) < len(self.node_views) else []
 
     @property
     def hanging_nodes(self) -> list[int]:
@@ -342,6 +349,9 @@ def _link_findings(snapshot: ClusterSnapshot) -> Iterator[str]:
     # Members do not connect to a node that waits to be added. Without a controller, the members may be outdated.
     members = {node.info.node_id for node in snapshot.cluster.nodes}
     lost = {pair for pair in snapshot.lost if snapshot.cluster.controller is None or members.issuperset(pair)}
+    if lost and (outdated := snapshot.outdated_nodes):
+        yield describe_outdated_nodes(outdated)
+        lost = {(source, target) for source, target in lost if (source in outdated) == (target in outdated)}
     look = "although all of them are running: check the network between them"
     while lost:
         counted = Counter(node for pair in sorted(lost) for node in pair)

@@ -342,7 +342,7 @@ def test_status_shows_each_nodes_release_or_build_hash(version: str, shown: str)
     assert [row.split()[-1] for row in rows] == [shown] * 3
 
 
-BACK = "until it is enabled, nodes can be rolled back to their previous release"
+BACK = "until it is enabled, nodes can be rolled back by one release"
 
 
 @pytest.mark.parametrize(
@@ -355,11 +355,11 @@ BACK = "until it is enabled, nodes can be rolled back to their previous release"
         (ClusterVersion(2, 3), f"cluster version 2; version 3 waits for the controller; {BACK}"),
         (ClusterVersion(1, 2), ""),  # of a new cluster, which uses it in a moment
         (ClusterVersion(1, 2, hold=VersionHold(2, 90_000_000)), "cluster version 1; version 2 is held back by "
-         "timeouts.downgrade_window_ms for 25h more: until it is enabled, nodes can be rolled back to their previous "
+         "timeouts.downgrade_window_ms for 25h more: until it is enabled, nodes can be rolled back by one "
          "release; 'raftmq cluster upgrade' enables it now"),
         (ClusterVersion(1, 2, hold=VersionHold(2, None, (1,), (3,))), "cluster version 1; version 2 is held back by "
          "node 1 (timeouts.downgrade_window_ms is 0 there) and by node 3 being down: until it is enabled, nodes can be "
-         "rolled back to their previous release; 'raftmq cluster upgrade' enables it now"),
+         "rolled back by one release; 'raftmq cluster upgrade' enables it now"),
         (ClusterVersion(2, 2, (), (3,)),
          "cluster version 2; the next version would wait for node 3 (not registered yet)"),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from asyncio.subprocess import PIPE
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -114,13 +115,17 @@ async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
     async def explains_refusal():
         with suppress(aiohttp.ClientError):
             async with aiohttp.request("GET", f"http://{node.host}:{node.http_port}/readyz") as response:
-                return response.status == 503 and "node 2, 3 runs a release before 0.8.0" in await response.text()
+                return response.status == 503 and "on nodes 2, 3 is older than 0.8.0" in await response.text()
 
     async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
         await client.cluster.raise_version(release.cluster_version)
         await released_data.fill(client, node, release.cluster_version)
         await restart_first_node(sys.executable)
         await until(explains_refusal)
+        status = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "raftmq", "cluster", "status", "--bootstrap", cluster.bootstrap, stdout=PIPE
+        )
+        assert "nodes 2, 3 is older than 0.8.0" in " ".join((await status.communicate())[0].decode().split())
         await restart_first_node(released_python)
         await cluster.wait_ready()
         await cluster.stop_all()

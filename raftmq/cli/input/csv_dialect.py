@@ -144,10 +144,14 @@ def _check_header(row: _Row, key: str | None) -> None:
     if key is not None and not row.has_key(key):
         raise missing_column_error(key, [name.strip() for name in row.fields], row.lines.start + 1)
     if key is None and row.is_title and len(row.fields) > 2:
-        raise row.error(
-            f"the header has only one column, {''.join(row.fields).strip()[:60]!r}; if this line is a title above the "
-            "header, remove it or name a column with --key"
-        )
+        raise row.error(describe_possible_title("".join(row.fields).strip()))
+
+
+def describe_possible_title(name: str) -> str:
+    return (
+        f"the header has only one column, {name[:60]!r}; if that is a title above the header, remove it or name "
+        "a column with --key"
+    )
 
 
 # -- the delimiter -----------------------------------------------------------------------------------------------------

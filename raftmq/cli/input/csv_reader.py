@@ -17,6 +17,7 @@ from raftmq.cli.input.csv_dialect import (
     SEP_LINE,
     Layout,
     delimiter_name,
+    describe_possible_title,
     detect_layout,
     find,
     missing_column_error,
@@ -249,6 +250,8 @@ class CsvTable:
         if more and not any(more):
             return row
         if len(more) == self._unnamed_column_count == 1 and "" not in row:
+            if count == 1 and self.key is None:
+                raise RowError(describe_possible_title(self._columns[0]), self._line_number)
             return row | {"": more[0]}
         raise RowError(
             f"the row has {format_count(len(fields), 'field')}, but the header has {count}", self._line_number

@@ -49,6 +49,11 @@ class ChunkStream(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
+    def read(self, size: int = -1, /) -> bytes:
+        """Wait for the second byte of a read of two, because ``gzip`` rejects half of its magic number."""
+        data = super().read(size)
+        return data + super().read(1) if (size, len(data)) == (2, 1) else data
+
     def readinto(self, buffer: Buffer, /) -> int:
         if size := self._chunk.readinto(buffer):
             return size

@@ -138,7 +138,7 @@ def minimum_version_obstacle(image: MetadataImage, members: Iterable[ReplicaId])
         return f"node {unheard} has not registered yet" if unheard else "the cluster is starting"
     return (
         f"the cluster version is {image.cluster_version}, and must be at least {MIN_VERSION}. It rises when most nodes "
-        "have started with this release, or with 'raftmq cluster upgrade'"
+        "have started with this release, or with 'raftmq cluster upgrade'. That cannot be undone"
     )
 
 

@@ -14,6 +14,7 @@ from typing import Literal
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.durations import describe_duration
+from raftmq.common.releases import describe_outdated_nodes
 from raftmq.health import saturation
 from raftmq.health.assessment import (
     NOT_IN_CLUSTER,
@@ -205,6 +206,8 @@ def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     cut = sorted({other for pair in snapshot.lost for other in pair if number in pair} - {number})
+    if cut and (outdated := snapshot.outdated_nodes):
+        return Explanation(Level.DEGRADED, describe_outdated_nodes(outdated), evidence)
     if cut:
         cause = f"the node and {format_node_list(cut)} are running but cannot reach each other"
         cause += snapshot.describe_relays([link for link in snapshot.lost if number in link])

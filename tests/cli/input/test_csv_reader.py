@@ -168,6 +168,7 @@ def test_csv_exact_mode_keeps_spaces_and_an_explicit_delimiter_overrides_detecti
             2,
             "found 3 fields separated by semicolons, but the header has 2;",
         ),
+        ("Orders,\nid,name\n", None, 2, "the header has only one column, 'Orders';"),
         ("Orders,,,\nid,name,city,\n", None, 1, "the header has only one column, 'Orders';"),
         (
             "id;amount,unit\n1;2,3\n4;5,6\n",

@@ -38,6 +38,11 @@ async def test_gzip_input_is_decompressed_unless_it_is_read_as_raw_bytes(tmp_pat
         await lines(tmp_path / "a.gz")
 
 
+def test_gzip_input_may_arrive_byte_by_byte() -> None:
+    packed = io.BytesIO(gzip.compress(b"a\n") + gzip.compress(b"b\n"))
+    assert b"".join(read_chunks(lambda _: packed.read(1), unpacks=True)) == b"a\nb\n"
+
+
 def test_gzip_bomb_input_is_decompressed_in_bounded_chunks() -> None:
     packed = io.BytesIO(gzip.compress(bytes(50 * CHUNK_BYTES), 9))
     sizes = [len(chunk) for chunk in read_chunks(packed.read, unpacks=True)]

@@ -118,7 +118,7 @@ async def test_stream_of_a_release_before_0_8_0_is_refused(node: Node, channel: 
     call = open_stream(channel, (KEEPALIVE_METADATA,))
     await call.write(hello())
     assert await code(call) is REFUSED
-    assert "node 1 runs a release before 0.8.0" in str(await call.details())
+    assert "on node 1 is older than 0.8.0" in str(await call.details())
     assert node.server.outdated_nodes == {1}
     await accepted(channel, hello(boot=2))
     assert not node.server.outdated_nodes

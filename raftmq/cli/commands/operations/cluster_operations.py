@@ -312,7 +312,7 @@ def upgrade(target: Target, yes: YesOption = False) -> Work:
     """Finalize a rolling upgrade by raising the cluster version, which enables the new release's features.
 
     The command shows what the version is waiting for and what the next one adds, then asks for confirmation. Until the
-    version is raised, every node can be rolled back to its previous release. Afterwards, none can.
+    version is raised, every node can be rolled back by one release. Afterwards, none can.
     """
     seen: list[ClusterVersion] = []
 
@@ -352,7 +352,7 @@ def upgrade_hold_message(hold: VersionHold) -> str:
         causes.append(f"timeouts.downgrade_window_ms for {_format_rough_duration(hold.rises_in_ms)} more")
     return (
         f"version {hold.version} is held back by {' and by '.join(causes)}: until it is enabled, nodes can be rolled "
-        "back to their previous release; 'raftmq cluster upgrade' enables it now"
+        "back by one release; 'raftmq cluster upgrade' enables it now"
     )
 
 
@@ -380,7 +380,9 @@ def _format_rough_duration(milliseconds: int) -> str:
 
 def _version_status_message(standing: ClusterVersion) -> str:
     if standing.behind:
-        waits = f"version {standing.newest} requires {format_nodes(standing.behind)} to be upgraded or removed first"
+        waits = (
+            f"version {standing.newest} requires {output.format_nodes(standing.behind)} to be upgraded or removed first"
+        )
     elif standing.unheard:
         waits = f"{format_nodes(standing.unheard)} has not registered yet: try again"
     else:
