@@ -22,8 +22,10 @@ from raftmq.common.ids import NodeId
 from raftmq.core.raft.node import TERM_JUMP_MAX
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.internal.v1 import peer_pb2
+from raftmq.node.transport.peer_rpc_client import SEND
+from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA, OFFERS_METADATA
 from tests.integration.workload import TOPIC, Workload, until
-from tests.node.transport.nodes import entry, hello, open_stream
+from tests.node.transport.nodes import entry, hello
 from tests.server.observe.asking import page
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
@@ -54,11 +56,13 @@ async def send(cluster: LocalCluster, cluster_id: str, source: peer_pb2.ReplicaI
     frames are then sent again.
     """
     async with aio.insecure_channel(f"127.0.0.1:{cluster.config.node(ONE).entry.peer_port}") as channel:
-        call = open_stream(channel)
+        call = channel.stream_stream(SEND)(metadata=[(KEEPALIVE_METADATA, "1"), (OFFERS_METADATA, "1")])
         greeting = hello(source.node, to_node=1, cluster_id=cluster_id, store=source.store, channel=2)
         for message in (greeting, *frames):
             await call.write(message)
         await call.done_writing()
+        while await call.read() is not aio.EOF:  # the node's offers to relay
+            pass
         assert (await call.code()).name == "OK"
 
 
