@@ -20,6 +20,7 @@ from raftmq.errors import InternalError, Outcome, RaftmqError
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.controller.controller import REGISTER_NODE
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS
+from raftmq.node.transport.peer_stream import OFFERS_METADATA
 from tests.hostile.messages import damaged, requests
 from tests.hostile.node import METHODS, Node
 
@@ -44,9 +45,10 @@ _answers: set[tuple[str, str, str]] = set()
 def attempt(node: Node, method: str, messages: Sequence[bytes]) -> RaftmqError | None:
     """Send `messages`, and check the invariants that hold for any request."""
     streams = METHODS[method].client_streaming
+    metadata = [(OFFERS_METADATA, "1")] if method == SEND else []  # otherwise no hello is accepted
     for _ in range(TRIES):
         before = node.state()
-        error = node.call(method, messages, timeout=STREAM_S if streams else WAIT_S).error
+        error = node.call(method, messages, timeout=STREAM_S if streams else WAIT_S, metadata=metadata).error
         assert not isinstance(error, InternalError), error
         if error is None or error.outcome is not Outcome.NOT_APPLIED or streams:
             break
