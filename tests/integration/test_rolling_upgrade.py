@@ -112,7 +112,7 @@ async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
         cluster.python = python
         await cluster.start(1)
 
-    async def explains_refusal():
+    async def explains_rejection():
         with suppress(aiohttp.ClientError):
             async with aiohttp.request("GET", f"http://{node.host}:{node.http_port}/readyz") as response:
                 return response.status == 503 and "on nodes 2, 3 is older than 0.8.0" in await response.text()
@@ -121,7 +121,7 @@ async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
         await client.cluster.raise_version(release.cluster_version)
         await released_data.fill(client, node, release.cluster_version)
         await restart_first_node(sys.executable)
-        await until(explains_refusal)
+        await until(explains_rejection)
         status = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "raftmq", "cluster", "status", "--bootstrap", cluster.bootstrap, stdout=PIPE
         )

@@ -54,14 +54,14 @@ async def _create_policies(run: ImportRun, plan: Plan, inventory: Inventory) -> 
             "to change it anyway, use 'raftmq policy set'"
         )
     results = await run.apply(resources, inventory, dry_run=True)
-    _raise_first_refusal(plan, results)
+    _raise_first_rejection(plan, results)
     if not run.dry_run:
         results = await run.apply(resources, inventory)
-        _raise_first_refusal(plan, results)
+        _raise_first_rejection(plan, results)
     return results
 
 
-def _raise_first_refusal(plan: Plan, results: list[Result]) -> None:
+def _raise_first_rejection(plan: Plan, results: list[Result]) -> None:
     raise_first_error(results)
     for policy, result in zip(plan.policies, results, strict=True):
         if result.is_blocked or result.state is ResourceState.FAILED:
