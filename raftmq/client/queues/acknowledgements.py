@@ -299,7 +299,9 @@ class Settler:
         """
         self._is_polling = True
         acks = [
-            pending for pending in self._pending_settlements if pending.options == _ACK and not pending.processed_key
+            pending
+            for pending in self._pending_settlements
+            if pending.options == _ACK and not (pending.processed_key or pending.is_doubtful)
         ]
         if sum([len(pending.tokens) for pending in acks]) > TOKENS_MAX:
             return []
@@ -307,10 +309,15 @@ class Settler:
         return acks
 
     def report_ack_results(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
-        """Report the results of the acknowledgements that were sent along with a Receive request."""
-        self._end_poll_wait()
-        if messages:
+        """Report the results of the acknowledgements that were sent along with a Receive request.
+
+        If the response has none, as for a topic that has become a mirror, send them again in a request of their own.
+        """
+        if response.HasField("acked"):
+            self._end_poll_wait()
             _dispatch_settle_results(messages, response.acked, doubtful=False)
+        else:
+            self.requeue_acks(messages)
 
     def requeue_acks(self, messages: Sequence[PendingSettle]) -> None:
         """Requeue the acknowledgements that were piggybacked on a failed Receive request, to be sent in a request of

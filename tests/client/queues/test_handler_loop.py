@@ -63,6 +63,18 @@ async def test_acks_piggybacked_on_a_failed_receive_are_resent() -> None:
     assert sorted({*partition.acked}) == sorted(b"%d" % offset for offset in range(20))
 
 
+async def test_acks_that_a_response_does_not_confirm_are_resent() -> None:
+    class IgnoresAcks(Partition):
+        async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
+            if isinstance(request, queue_pb2.ReceiveRequest):
+                request.ClearField("acks")
+            return await super().to_partition(topic, partition, method, request, **more)
+
+    partition = IgnoresAcks(40)
+    assert await handled(partition, 40, concurrency=10, prefetch=10) == [*range(40)]
+    assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
+
+
 class SlowToSettle(Partition):
     """A partition that answers no acknowledgement until `settles` is set, and ignores those in receive requests."""
 
