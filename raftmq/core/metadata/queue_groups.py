@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raftmq.common.auth.acl_rules import is_internal_topic_name
@@ -204,6 +205,7 @@ def work_queues_of(image: MetadataImage, topic_id: int) -> list[QueueGroupRecord
     return [group for group in image.queue_groups_of(topic_id) if not group.settings.is_share]
 
 
+@lru_cache(maxsize=1_024)  # every Receive names its group
 def check_group_name(name: str) -> None:
     """Raise InvalidArgument if `name` is not a valid queue group name."""
     check_name(name, "group", GROUP)

@@ -245,18 +245,23 @@ class Scheduler:
             self._window_began_s = now_s
 
     def _run_queued_steps(self) -> None:
+        """Reading the work clock is a system call, and matters only for a long step. So the short steps before it are
+        taken to have worked all their time."""
         queue = self._queue
         work_clock = self._work_clock
+        worked_s = work_clock() if work_clock else 0.0
         while queue.size and self.left_s > 0:
             lane, (flow, step, since_s) = queue.take()
             left_s = self.left_s
-            worked_s = work_clock() if work_clock else 0.0
             try:
                 step()
             finally:
-                cost_s = elapsed_s = left_s - self.left_s
-                if work_clock:
-                    cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
+                cost_s = left_s - self.left_s
+                if work_clock and cost_s > PAUSE_CHARGED_S:
+                    before_s, worked_s = worked_s, work_clock()
+                    cost_s = min(cost_s, max(worked_s - before_s, PAUSE_CHARGED_S))
+                else:
+                    worked_s += cost_s
                 queue.charge_step(lane, cost_s)
                 self.history.add(self._last_dispatch_at_s, flow.client, lane.work_class, self.age_s - since_s, cost_s)
 
