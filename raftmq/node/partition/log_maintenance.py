@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from math import inf
 
 from raftmq.common.aligned_timers import next_aligned_tick
 from raftmq.common.frozen_dataclass import frozen
@@ -137,6 +138,9 @@ def _releasable_prefix(extents: Extents, gone: int, needed_from: LogIndex, held_
 
 TRIM_INTERVAL = 5
 """How often a leader checks its partition for records to remove, in election timeouts."""
+SMALL_TRIM_INTERVALS = 12
+"""While a small queue is in use, its acknowledged messages are removed only after this many checks. A trim costs as
+much as a message, and would otherwise follow every few messages of a quiet queue."""
 WAITED_FOR = 10
 """No entries are kept for a replica whose node is down, or has been silent for this number of election timeouts."""
 
@@ -347,11 +351,28 @@ class LogMaintenance:
             group = self._local_replicas.get(group_id)
             if group is None or group.leadership is None:
                 continue
-            if self._propose_removal(group, now, wall_ms) or self.checkpoint_clock(group, now, wall_ms):
+            is_put_off = self._may_put_off_trim(group, now, wall_ms)
+            has_proposed = not is_put_off and self._propose_removal(group, now, wall_ms)
+            if has_proposed or self.checkpoint_clock(group, now, wall_ms):
                 proposed.append(group_id)
-            wait_ms = 0 if self._request_release(group, now) else self._next_work_in_ms(group, now, wall_ms)
-            self._deadlines.set(group, wait_ms, now, wall_ms)
+            is_waiting = is_put_off or self._request_release(group, now)
+            self._deadlines.set(group, 0 if is_waiting else self._next_work_in_ms(group, now, wall_ms), now, wall_ms)
         return proposed
+
+    def _may_put_off_trim(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
+        """Return whether a partition is a small queue that is in use, and within its topic's retention."""
+        extents = replica.extents
+        queues = self.consumed_positions.queues(replica.id)
+        if not (extents and queues and queues.deletes_on_ack() and replica.id in self._groups_removing_acked):
+            return False
+        retention = self._retention.get(replica.id) or Retention()
+        wall_ms = replica.stamp(now, wall_ms).wall_ms
+        patience_ms = min(SMALL_TRIM_INTERVALS * self._trim_interval, retention.age_ms or inf)
+        return (
+            extents.size < min(self._reclaim_bytes_min, retention.size_bytes or inf)
+            and extents.age_ms(extents[len(extents) - 1], wall_ms) < self._trim_interval
+            and wall_ms - extents[0].first_wall_ms < patience_ms
+        )
 
     def _request_release(self, replica: Replica, now: Tick) -> bool:
         """Ask whether consumer groups need a queue's finished messages, and return whether any wait for the answer."""
