@@ -13,6 +13,7 @@ from random import Random
 import pytest
 
 from raftmq.errors import RaftmqError
+from raftmq.node.replica import apply_batch
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
@@ -114,7 +115,7 @@ class _Lifetime:
         for days in EXPIRY_DAYS:
             self._skip(days, then_s=4)
             self._cluster.run(self._churn.use_permanent_resources())
-        self._sim.run(12 * SECOND)
+        self._sim.run(13 * SECOND + apply_batch.WAIT_MS * 1_000)  # the last trim is applied, and then flushed
         self._sim.expect(
             5 * SECOND,
             lambda: not any(node.core.replicas._recently_written_groups for node in self._sim.nodes.values()),

@@ -157,6 +157,10 @@ class PartitionMachine(StateMachine):
         return self.transactions.last_stable(self.next_offset)
 
     @property
+    def is_needed_only_on_leader(self) -> bool:
+        return bool(self.queues.groups) and self.queues.deletes_on_ack()
+
+    @property
     def uncompacted_from(self) -> Offset:
         """The offset from which the log is not compacted."""
         return (

@@ -178,6 +178,11 @@ class StateMachine:
         return self.log_start_offset
 
     @property
+    def is_needed_only_on_leader(self) -> bool:
+        """Whether clients usually need only the leader's state, so that followers may apply entries late."""
+        return False
+
+    @property
     def offloaded_manifest(self) -> Manifest | None:
         """The segments of the log that are in the object store, or None if none was ever uploaded."""
         return None

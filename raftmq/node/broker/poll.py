@@ -157,8 +157,10 @@ class PollMethod:
         group = position.raft_group(self._view)
         if group is None or not (replicas.leads(group) or self._view.local_partitions.is_in_sync_follower(group)):
             return None
-        replica = replicas.group(group)
-        return None if replica is None else range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
+        if (replica := replicas.group(group)) is None:
+            return None
+        replicas.catch_up(replica)
+        return range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
 
     async def _commit_initial_offsets(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext

@@ -254,6 +254,7 @@ class PartitionReader:
         group = self._replicas.group(group_id)
         if group is None or not (self.is_in_sync_follower(group_id) or group.can_serve()):
             raise NotLeader("the replica on this node is not in sync")
+        self._replicas.catch_up(group)
         return group
 
     async def _read_batches(

@@ -158,6 +158,7 @@ class ReplicaManager:
         """Looks up this node's replica of a Raft group. Each record needs that ten times, so it is not a method."""
         self._dirty = Worklist(wake)
         self._mark_dirty = self._dirty.add
+        self._later_rounds: deque[tuple[Tick, GroupId]] = deque()
         self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats, me)
         self._replica_timers = ReplicaTimers(
             self._hosted_replicas, self.heartbeats, clock, self._mark_dirty, settings.raft, self.adaptive_timeout
@@ -317,6 +318,15 @@ class ReplicaManager:
         """Schedule a Raft group for the replica manager's next processing pass."""
         if group_id in self._hosted_replicas:
             self._mark_dirty(group_id)
+
+    def touch_at(self, group_id: GroupId, due: Tick) -> None:
+        """Schedule a Raft group for the first heartbeat from `due` on. The times must not decrease."""
+        self._later_rounds.append((due, group_id))
+
+    def catch_up(self, replica: Replica) -> None:
+        """Prepare a replica for a read: it applies the entries that it has let gather, and further ones at once."""
+        if replica.note_read(self._clock.tick()):
+            self._after_event(replica)
 
     def write(
         self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
@@ -495,6 +505,8 @@ class ReplicaManager:
         self._handle_overdue_peers(now)
         self._replica_timers.wake_groups_of_silent_nodes(now)
         self._early_messages.expire()
+        while self._later_rounds and self._later_rounds[0][0] <= now:
+            self.touch(self._later_rounds.popleft()[1])
         for group_id in sorted(self._in_sync_recheck_groups):
             group = self._hosted_replicas[group_id]
             if group.leadership is None or group.leadership.is_settled():

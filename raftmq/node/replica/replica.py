@@ -7,7 +7,8 @@ simulator runs exactly this code.
     step / propose / tick / persisted / read_done  ──>  advance(outbox)  ──>  Round (disk), frames (peers), reads
 
 A leader's commit needs no write and no message, so it is applied at once (``apply_committed``). A follower that has
-entries to write applies its commits in the same way, once the write is durable and the leader has its response.
+entries to write applies its commits in the same way, once the write is durable and the leader has its response. If
+nobody reads its state, it first lets a few entries gather (``apply_batch``).
 
 A failure that the replica cannot work around (a poison entry, a broken hash chain, an unreadable entry that it has to
 apply) *halts* it: it reports the reason, and neither sends nor votes again. The node and its other replicas keep
@@ -46,6 +47,7 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
+from raftmq.node.replica.apply_batch import ApplyBatch
 from raftmq.node.replica.interfaces import RoundScheduler
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
 from raftmq.node.replica.leadership import Leadership
@@ -81,6 +83,7 @@ class ReplicaOwner(RoundScheduler, Protocol):
     restored_ms: int
     cluster_id: str
 
+    def touch_at(self, group_id: GroupId, due: Tick) -> None: ...
     def wall_ms(self, now: Tick) -> int: ...
     def unshifted_contact_time(self, contact: Tick) -> Tick: ...
     def has_space_for_records(self, node: NodeId) -> bool: ...
@@ -155,6 +158,7 @@ class Replica:
         self._incoming_snapshot: IncomingSnapshot[StateMachine] | None = None
         self._is_apply_deferred = False
         """Whether this follower has put off applying entries until its last write is durable."""
+        self._apply_batch = ApplyBatch()
         self._now = self._rows_due = Tick(0)
         self._state_write_due_index = 0
         self._add_offloaded_extents()
@@ -370,9 +374,11 @@ class Replica:
             if not self.status.is_running:
                 return True
             has_only_appended = self._log_end.chain is not chain and self.id != CONTROLLER_GROUP
-            if has_only_appended and self.leadership is None and self._may_defer_apply():
+            is_follower = self.leadership is None
+            is_waiting = is_follower and self._waits_for_batch()
+            if is_follower and not is_waiting and has_only_appended and self._may_defer_apply():
                 self._is_apply_deferred = True
-            else:
+            elif not is_waiting:
                 while self._apply(outbox):
                     has_only_appended = False
                     if not self._process_all_ready(outbox):  # what is applied may let the core send or commit more
@@ -392,6 +398,31 @@ class Replica:
             self.halt(str(error), is_damaged=isinstance(error, StorageError))
             return True
         return not has_only_appended
+
+    def _waits_for_batch(self) -> bool:
+        """Return whether a follower leaves its new commits for later, and arrange that if so."""
+        machine = self.machine
+        if not machine.is_needed_only_on_leader or machine.is_busy:
+            return False
+        node, batch = self.node, self._apply_batch
+        is_steady = node.leader not in (None, self.me) and len(self.row.memberships) == 1
+        if not is_steady or machine.applied_index + 1 < self.tail.first_index:
+            return False
+        is_new = batch.due is None
+        if not batch.may_wait(node.commit_index - machine.applied_index, self._now):
+            return False
+        if is_new and batch.due is not None:
+            self._owner.touch_at(self.id, batch.due)
+        self._commit_seen = node.commit_index
+        return True
+
+    def note_read(self, now: Tick) -> bool:
+        """Stop applying entries in batches for a while, and return whether any are waiting."""
+        self._apply_batch.note_read(now)
+        if self._apply_batch.due is None:
+            return False
+        self._commit_seen = self.machine.applied_index
+        return True
 
     def _may_defer_apply(self) -> bool:
         """Return whether a follower may apply its new commits after its write instead of before. The leader is waiting
@@ -414,6 +445,8 @@ class Replica:
         if node.commit_index == self._commit_seen or node.has_ready() or not self.status.is_running:
             return False
         if self.machine.applied_index + 1 < self.tail.first_index:
+            return False
+        if self._apply_batch.due is not None and self._waits_for_batch():
             return False
         try:
             self._apply(outbox)
@@ -454,7 +487,9 @@ class Replica:
         if _may_change_metadata(self.row, ready):
             self._update_stored_metadata(ready, outbox)
         if sealed:
-            made.entry_bytes += self.tail.append(sealed)
+            size = self.tail.append(sealed)
+            made.entry_bytes += size
+            self._apply_batch.note_append(size)
             made.ops.append(PutEntries(self.generation, sealed))
             if self._now >= self._rows_due and ready.persist_mark >= self._state_write_due_index:
                 self._rows_due = Tick(self._now + ROWS_EVERY_MS)
@@ -745,6 +780,7 @@ class Replica:
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
+        self._apply_batch.clear()
         if machine.is_busy:
             machine.run_deferred_work()
             self._owner.touch(self.id)

@@ -26,7 +26,8 @@ pytestmark = pytest.mark.extended
 BOUNDS = {False: (91_000, 2.1, 2.1), True: (68_500, 1.1, 1.1)}
 """The steps of all nodes, and the writes and syncs of each, by whether the nodes are loaded. They are at most 5 % above
 the present counts. Lower them when the path gets shorter."""
-MESSAGES = 10
+MESSAGES = 14
+"""These fill two of the batches in which followers apply entries, wherever the first one begins."""
 PAUSE_S = 0.3
 
 

@@ -163,6 +163,7 @@ class BackupReader:
     async def _capture_with_retries(self, group_id: GroupId, at_least: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
         for _ in range(CUT_TRIES):  # under load, applied entries are often not yet durable here
             replica = _require_replica(self._replicas, group_id)
+            self._replicas.catch_up(replica)
             try:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:

@@ -226,6 +226,7 @@ class SnapshotSender:
             group = self._replicas.group(group_id)
             if group is None:
                 break
+            self._replicas.catch_up(group)
             try:
                 cut = capture_snapshot(group, from_index)
             except StorageError as error:

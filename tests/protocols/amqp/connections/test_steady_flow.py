@@ -146,10 +146,10 @@ def test_amqp_ack_skips_batching_on_close_declare_purge_cancel_or_in_a_length_li
 
 @pytest.mark.parametrize("retention", ["delete_on_ack", "all_groups"])
 def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_delete_on_ack(retention):
-    def have_followers_applied_all():
+    def have_followers_committed_all():
         leader = leading(cluster)[0]
-        applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.node_cores}
-        return applied == {leader.node.last_index}
+        committed = {core.replicas.group(leader.id).node.commit_index for core in cluster.sim.node_cores}
+        return committed == {leader.node.last_index}
 
     async def scenario():
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
@@ -158,9 +158,9 @@ def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_de
             await asyncio.sleep(3)
             await amqp.publish("jobs", b"job")
             await asyncio.sleep(0.8 * COMMIT_NOTICE_MS / 1000)
-            assert have_followers_applied_all() == (retention != "delete_on_ack")
+            assert have_followers_committed_all() == (retention != "delete_on_ack")
             await asyncio.sleep(0.4 * COMMIT_NOTICE_MS / 1000)
-            assert have_followers_applied_all()
+            assert have_followers_committed_all()
 
     with front_end_cluster() as cluster:
         cluster.run(scenario())
