@@ -202,6 +202,9 @@ class FakeHost(FakeReplicas):
     def disk_level_of(self, node: NodeId) -> DiskSpaceLevel:
         return DiskSpaceLevel.LOW if node == 2 else DiskSpaceLevel.AMPLE
 
+    def catch_up(self, replica: object) -> None:
+        pass
+
     def leads(self, group_id: GroupId) -> bool:
         self.on_leader_asked(group_id)
         return self.leaders.get(group_id) == self.me.node
