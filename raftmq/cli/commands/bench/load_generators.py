@@ -8,6 +8,7 @@ import struct
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -167,7 +168,8 @@ class _ProducerFeeder:
         self.produced.began = time.monotonic()
         feed = self._feed_batches if self._setting.batch else self._feed_records
         await asyncio.gather(*(feed(partition) for partition in self._plan.partitions))
-        await self._producer.flush()
+        with suppress(RaftmqError):  # the receipt callbacks count each failure
+            await self._producer.flush()
         await asyncio.sleep(0)  # receipt callbacks run in the next event loop iteration
 
     def _take_send_quota(self, wanted: int) -> int:
