@@ -40,12 +40,16 @@ class ReceiptFuture[Result](asyncio.Future[Result]):
     def fail(self, error: RaftmqError, failure: Failure, records: int, /) -> None:
         if not self.done():
             self.set_exception(error)
-            super().exception()  # the producer reports the error, so asyncio need not log it for each record
+            self.exception()  # the producer reports the error, so asyncio need not log it for each record
             self.untaken = error, failure, records
+            self.__class__ = _FailedReceiptFuture
+
+
+class _FailedReceiptFuture[Result](ReceiptFuture[Result]):
+    """What a receipt becomes when its record fails. Successful ones keep asyncio's methods, which are much faster."""
 
     def result(self) -> Result:
-        if self.untaken is not None:
-            self._take_error()
+        self._take_error()
         return super().result()
 
     def exception(self) -> BaseException | None:
