@@ -442,7 +442,7 @@ class Producer:
         batch = sender.batch_with_room(size)
         if batch is None or not self._buffer_budget.try_take(size):
             return None
-        receipt: ReceiptFuture[RecordReceipt] = ReceiptFuture(loop=self._loop)
+        receipt: ReceiptFuture[RecordReceipt] = ReceiptFuture()  # naming the loop would take half as long again
         owner = records_of_caller(self._loop_id)
         if owner is not None:
             owner.pending += 1

@@ -34,8 +34,10 @@ class ReceiptFuture[Result](asyncio.Future[Result]):
     """The arguments of `fail`, until the program takes the error."""
 
     def succeed(self, receipt: Result, /) -> None:
-        if not self.done():  # the program may have cancelled it
+        try:  # noqa: SIM105  this runs for every record
             self.set_result(receipt)
+        except asyncio.InvalidStateError:
+            pass  # the program has cancelled it
 
     def fail(self, error: RaftmqError, failure: Failure, records: int, /) -> None:
         if not self.done():
