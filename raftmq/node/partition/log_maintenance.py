@@ -367,11 +367,11 @@ class LogMaintenance:
             return False
         retention = self._retention.get(replica.id) or Retention()
         wall_ms = replica.stamp(now, wall_ms).wall_ms
-        patience_ms = min(SMALL_TRIM_INTERVALS * self._trim_interval, retention.age_ms or inf)
+        delay_ms_max = min(SMALL_TRIM_INTERVALS * self._trim_interval, retention.age_ms or inf)
         return (
             extents.size < min(self._reclaim_bytes_min, retention.size_bytes or inf)
             and extents.age_ms(extents[len(extents) - 1], wall_ms) < self._trim_interval
-            and wall_ms - extents[0].first_wall_ms < patience_ms
+            and wall_ms - extents[0].first_wall_ms < delay_ms_max
         )
 
     def _request_release(self, replica: Replica, now: Tick) -> bool:
