@@ -27,6 +27,7 @@ def test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled(seed, ho
             await asyncio.sleep(1 + seed / 2)
             cluster.sim.network.cut(1, 2, how)
             cluster.sim.network.cut(2, 1, how)
+            await consumer.declare("other", lasts=False, auto_delete=True)  # node 2 fails to tell node 1 of it
             for body in bodies:
                 await publisher.publish("events", body)
                 await asyncio.sleep(0.5)
