@@ -137,7 +137,6 @@ def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> byt
 
 
 @lru_cache(maxsize=4096)
-@lru_cache(maxsize=4096)
 def encoded_size(key_size: int | None, value_size: int) -> int:
     """Return the encoded size of a record without headers or a timestamp. `key_size` is None if it has no key."""
     if key_size is None:
