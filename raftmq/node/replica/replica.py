@@ -375,10 +375,11 @@ class Replica:
                 return True
             has_only_appended = self._log_end.chain is not chain and self.id != CONTROLLER_GROUP
             is_follower = self.leadership is None
-            is_waiting = is_follower and self._waits_for_batch()
-            if is_follower and not is_waiting and has_only_appended and self._may_defer_apply():
+            if is_follower and self._waits_for_batch():
+                pass  # a later round applies the batch
+            elif is_follower and has_only_appended and self._may_defer_apply():
                 self._is_apply_deferred = True
-            elif not is_waiting:
+            else:
                 while self._apply(outbox):
                     has_only_appended = False
                     if not self._process_all_ready(outbox):  # what is applied may let the core send or commit more
