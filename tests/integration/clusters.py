@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -90,6 +91,7 @@ class Spare:
 async def _reset(running: LocalCluster) -> bool:
     """Restart stopped nodes and delete everything that clients created. Return False if that does not
     succeed promptly."""
+    gc.collect()  # A librdkafka client runs until it is collected, and would create its topics again in the next test.
     try:
         await running.start_all()
         await running.wait_ready(timeout=EMPTIED_SECONDS)

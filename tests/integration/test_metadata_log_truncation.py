@@ -16,6 +16,7 @@ from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX
 from raftmq.errors import PreconditionFailed
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.controller.metadata_log_truncation import LOG_BYTES_MAX
+from raftmq.testing.cluster_launcher import wait_in_sync
 from tests.integration.clusters import configuration, end
 from tests.support.integration.backups import command
 
@@ -54,6 +55,7 @@ async def test_truncated_metadata_log_survives_a_restart_and_online_and_offline_
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("orders", partitions=1)
         await client.send_once("orders", [raftmq.NewRecord(b"paid")], message_id="1")
+        await wait_in_sync(client, "orders")
         await cluster.kill(down)
         await client.exchanges.declare("events", "direct")
         for key in KEYS:
