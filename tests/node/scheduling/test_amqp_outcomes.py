@@ -130,10 +130,7 @@ def test_deferred_deliveries_do_not_count_against_a_queues_length(cluster, budge
     cluster.run(publish())
 
 
-BLOCKS_PUBLISHER = pytest.mark.xfail(reason="known fault: about one seed in seven blocks the publisher", strict=False)
-
-
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=BLOCKS_PUBLISHER), 2, 3])
+@pytest.mark.parametrize("seed", [0, 2, 3])
 def test_slow_consumer_of_a_capped_queue_does_not_block_its_publisher(seed):
     async def consume_slowly(consumer):
         while True:

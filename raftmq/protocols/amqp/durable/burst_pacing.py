@@ -54,8 +54,6 @@ class BurstPacer:
         self._ready += admitted
         now = asyncio.get_running_loop().time()
         self._hold_until_s = inf if admitted == waiting else min(self._hold_until_s, now + HOLD_S)
-        if admitted == waiting:
-            self.publishers.clear()
         return admitted
 
     def _holds_back_publisher(self, now_s: float) -> bool:

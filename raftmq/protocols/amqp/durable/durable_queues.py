@@ -164,7 +164,10 @@ class Topic(Outbox[Item]):
             most_bytes = min(most_bytes, settings.max_depth_bytes or most_bytes)
         by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
         length = min(filter(None, (settings.max_depth_records, by_size)))
-        return min(most, await self._pacer.admit(waiting, length)), most_bytes
+        admitted = await self._pacer.admit(waiting, length)
+        if admitted == len(self._buffered_messages):  # More may have arrived during the wait.
+            self._pacer.publishers.clear()
+        return min(most, admitted), most_bytes
 
     def _max_batch_bytes(self) -> int:
         record = self._context.cluster.image.topics.get(self._name)
