@@ -598,6 +598,28 @@ class Transport(Protocol):
         """
 
 
+class Duplex(Protocol):
+    """One end of a stream of messages between two nodes. What arrives is a prefix of what was sent."""
+
+    @property
+    def has_room(self) -> bool:
+        """Whether nothing waits to be sent."""
+
+    def send(self, message: bytes) -> None:
+        """Send or queue a message. This never blocks, and does nothing once the stream is closed."""
+
+    def close(self) -> None: ...
+
+
+class DuplexReceiver(Protocol):
+    def on_message(self, message: bytes) -> None: ...
+
+    def on_closed(self) -> None:
+        """Called once, last, whichever end has closed the stream and whyever."""
+
+
+AcceptDuplex = Callable[[Duplex], DuplexReceiver]
+
 Forward = Callable[[NodeId, str, bytes, int], Awaitable[bytes]]
 """Forwards a call, given the node, method, request and remaining milliseconds, and returns the response. Raises
 RaftmqError."""

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from raftmq.internal.v1 import peer_pb2 as raftmq_dot_internal_dot_v1_dot_peer__pb2
+from raftmq.internal.v1 import queue_links_pb2 as raftmq_dot_internal_dot_v1_dot_queue__links__pb2
 
 GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
@@ -44,6 +45,11 @@ class PeerStub:
                 request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardRequest.SerializeToString,
                 response_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardResponse.FromString,
                 _registered_method=True)
+        self.QueueLink = channel.stream_stream(
+                '/raftmq.internal.v1.Peer/QueueLink',
+                request_serializer=raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkRequests.SerializeToString,
+                response_deserializer=raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkResponses.FromString,
+                _registered_method=True)
         self.Identify = channel.unary_unary(
                 '/raftmq.internal.v1.Peer/Identify',
                 request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.IdentifyRequest.SerializeToString,
@@ -81,6 +87,15 @@ class PeerServicer:
 
     def Forward(self, request, context):
         """Forwards a call that the sending node cannot handle. A call takes at most one hop.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def QueueLink(self, request_iterator, context):
+        """Carries the small publishes, deliveries and acknowledgements of all queues that the called node leads.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -132,6 +147,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Forward,
                     request_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardRequest.FromString,
                     response_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardResponse.SerializeToString,
+            ),
+            'QueueLink': grpc.stream_stream_rpc_method_handler(
+                    servicer.QueueLink,
+                    request_deserializer=raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkRequests.FromString,
+                    response_serializer=raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkResponses.SerializeToString,
             ),
             'Identify': grpc.unary_unary_rpc_method_handler(
                     servicer.Identify,
@@ -208,6 +228,33 @@ class Peer:
             '/raftmq.internal.v1.Peer/Forward',
             raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardRequest.SerializeToString,
             raftmq_dot_internal_dot_v1_dot_peer__pb2.ForwardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def QueueLink(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftmq.internal.v1.Peer/QueueLink',
+            raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkRequests.SerializeToString,
+            raftmq_dot_internal_dot_v1_dot_queue__links__pb2.LinkResponses.FromString,
             options,
             channel_credentials,
             insecure,

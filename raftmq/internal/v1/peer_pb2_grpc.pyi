@@ -8,6 +8,7 @@ cluster version.
 from collections import abc as _abc
 from grpc import aio as _aio
 from raftmq.internal.v1 import peer_pb2 as _peer_pb2
+from raftmq.internal.v1 import queue_links_pb2 as _queue_links_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -41,6 +42,11 @@ class PeerStub:
     """
     Forward: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ForwardRequest, _peer_pb2.ForwardResponse]
     """Forwards a call that the sending node cannot handle. A call takes at most one hop."""
+    QueueLink: _grpc.StreamStreamMultiCallable[_queue_links_pb2.LinkRequests, _queue_links_pb2.LinkResponses]
+    """Carries the small publishes, deliveries and acknowledgements of all queues that the called node leads.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
     Identify: _grpc.UnaryUnaryMultiCallable[_peer_pb2.IdentifyRequest, _peer_pb2.IdentifyResponse]
     """Returns a node's identity. Nodes call it before opening streams, when forming or joining a
     cluster.
@@ -70,6 +76,11 @@ class PeerAsyncStub(PeerStub):
     """
     Forward: _aio.UnaryUnaryMultiCallable[_peer_pb2.ForwardRequest, _peer_pb2.ForwardResponse]  # type: ignore[assignment]
     """Forwards a call that the sending node cannot handle. A call takes at most one hop."""
+    QueueLink: _aio.StreamStreamMultiCallable[_queue_links_pb2.LinkRequests, _queue_links_pb2.LinkResponses]  # type: ignore[assignment]
+    """Carries the small publishes, deliveries and acknowledgements of all queues that the called node leads.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    """
     Identify: _aio.UnaryUnaryMultiCallable[_peer_pb2.IdentifyRequest, _peer_pb2.IdentifyResponse]  # type: ignore[assignment]
     """Returns a node's identity. Nodes call it before opening streams, when forming or joining a
     cluster.
@@ -108,6 +119,17 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.ForwardResponse, _abc.Awaitable[_peer_pb2.ForwardResponse]]:
         """Forwards a call that the sending node cannot handle. A call takes at most one hop."""
+
+    @_abc_1.abstractmethod
+    def QueueLink(
+        self,
+        request_iterator: _MaybeAsyncIterator[_queue_links_pb2.LinkRequests],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_queue_links_pb2.LinkResponses], _abc.AsyncIterator[_queue_links_pb2.LinkResponses]]:
+        """Carries the small publishes, deliveries and acknowledgements of all queues that the called node leads.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        """
 
     @_abc_1.abstractmethod
     def Identify(

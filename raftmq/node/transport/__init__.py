@@ -9,6 +9,7 @@ tunnel                   carries a connection through a relay
 send_queue               the bounded queue of one stream
 liveness_probe           checks whether a peer's process is dead
 peer_rpc_client          forwarded requests, Identify and snapshot fetches
+queue_link_calls         the call that carries a queue link
 server                   the listener for the streams and calls of peers
 resolver                 DNS lookups, which fall back to the last known addresses
 tls_compatibility_check  the start-up check that peers accept this node's TLS mode

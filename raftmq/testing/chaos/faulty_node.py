@@ -23,14 +23,17 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from raftmq.common.ids import BootCount, GroupId, NodeId
 from raftmq.internal.v1 import peer_pb2
+from raftmq.internal.v1.queue_links_pb2 import LinkRequests
 from raftmq.node.io_interfaces import (
     Channel,
+    DuplexReceiver,
     Frame,
     PeerInfo,
     PutReplica,
@@ -43,6 +46,7 @@ from raftmq.node.io_interfaces import (
     WriteOp,
 )
 from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.node.transport.queue_link_calls import InboundLink
 from raftmq.node.transport.server import ForwardHandler, IdentifyHandler, PeerServer
 from raftmq.testing.chaos.node_faults import VARIABLE, FaultCounterCell, Order, SharedCounters, Write, is_marked
 
@@ -157,6 +161,19 @@ class FaultyReceiver:
                 await self._hang_if_responses_blocked(node)
                 yield part
 
+    def wrap_link(self, node: int, link: InboundLink, transfer: Callable[[bytes], None]) -> Callable[[bytes], None]:
+        """Wrap one direction of the queue link of `node`. A fault loses its next message and closes it, so that its
+        requests become calls, which hang or are delayed."""
+        orders = (Order.DROP_FROM, Order.HOLD_FROM, Order.DELAY_FROM, Order.MUTE_TO)
+
+        def transfer_with_faults(message: bytes) -> None:
+            if any(is_marked(self._shared_counters, order, node) for order in orders):
+                link.close()
+            else:
+                transfer(message)
+
+        return transfer_with_faults
+
     async def _delay_call_from(self, node: int) -> None:
         """Apply the injected delay to a call from `node`. Never returns if a fault blocks calls from that node."""
         cells = self._shared_counters
@@ -183,6 +200,7 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
     """Wrap the frame receiver of every peer listener that is created from now on, to inject message faults."""
     original: Callable[..., None] = PeerServer.__init__
     fetch = PeerServer._fetch_snapshot
+    admit = PeerServer._admit_queue_link
     layers: WeakKeyDictionary[PeerServer, FaultyReceiver] = WeakKeyDictionary()
 
     def around(
@@ -211,6 +229,13 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
             async for part in parts:
                 yield part
 
+    def around_admit(server: PeerServer, hello: LinkRequests, call: InboundLink) -> DuplexReceiver:
+        wrap = partial(layers[server].wrap_link, hello.from_node, call)
+        call.send = wrap(call.send)  # type: ignore[method-assign, assignment]
+        call.on_message = wrap(call.on_message)  # type: ignore[method-assign, assignment]
+        return admit(server, hello, call)
+
+    PeerServer._admit_queue_link = around_admit  # type: ignore[method-assign, assignment]
     PeerServer.__init__ = around  # type: ignore[method-assign, assignment]
     PeerServer._fetch_snapshot = around_fetch  # type: ignore[method-assign, assignment]
 

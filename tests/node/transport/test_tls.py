@@ -24,6 +24,7 @@ from tests.common.tls.files import node_pems, write_node
 from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
+from .queue_links import CLOSED, open_link
 
 pytestmark = pytest.mark.extended
 
@@ -137,6 +138,17 @@ async def test_removed_node_is_denied_every_peer_rpc_except_identify(nodes: tupl
     async with _channel(two, "x", node_dns_name(1, CLUSTER), node_dns_name(3, CLUSTER)) as channel:
         request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=3, request=b"x")
         assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=TIMEOUT_S)).response == b"x"
+
+
+async def test_removed_node_loses_the_queue_link_that_it_has_open(nodes: tuple[Node, Node]) -> None:
+    one, two = nodes
+    one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
+    dialer, listener = await open_link(one, two)
+    dialer.duplex.send(b"before")
+    assert await listener.next() == b"before"
+    two.removed.add(1)
+    dialer.duplex.send(b"after")
+    assert (await listener.next(), await dialer.next()) == (CLOSED, CLOSED)
 
 
 async def test_peer_port_rejects_a_client_certificate_from_another_ca(nodes: tuple[Node, Node]) -> None:

@@ -19,7 +19,8 @@ from raftmq.node.transport.server import PeerServer
 from raftmq.testing.chaos import faulty_node
 from raftmq.testing.chaos.faulty_node import FaultyReceiver
 from raftmq.testing.chaos.node_faults import FaultCounterCell, NodeFaultControls, Order
-from tests.node.transport.nodes import dial_directly
+from tests.node.transport.nodes import Node, dial_directly
+from tests.node.transport.queue_links import CLOSED, open_link
 
 
 class RecordingReceiver:
@@ -210,7 +211,8 @@ def test_installing_the_peer_fault_injector_wraps_the_peer_servers_receiver_and_
 ) -> None:
     given: list[Any] = []
     monkeypatch.setattr(PeerServer, "__init__", lambda _self, *arguments: given.extend(arguments))
-    monkeypatch.setattr(PeerServer, "_fetch_snapshot", PeerServer._fetch_snapshot)
+    for name in ("_fetch_snapshot", "_admit_queue_link"):
+        monkeypatch.setattr(PeerServer, name, getattr(PeerServer, name))
     faulty_node.install(cells, random.Random(1))
 
     async def nobody(*_arguments: Any) -> Any:
@@ -270,7 +272,7 @@ class Listener:
 async def listener(
     cells: NodeFaultControls, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Listener]:
-    for name in ("__init__", "_fetch_snapshot"):
+    for name in ("__init__", "_fetch_snapshot", "_admit_queue_link"):
         monkeypatch.setattr(PeerServer, name, getattr(PeerServer, name))
     faulty_node.install(cells, random.Random(1))
     async with Listener(cells, heard) as listener:
@@ -328,3 +330,22 @@ async def test_fault_injector_passes_node_identity_and_snapshot_requests_through
     async with aclosing(listener.fetch(2)) as parts:
         assert len([part async for part in parts]) == 2
     assert cells[FaultCounterCell.CALLS] == 0
+
+
+@pytest.mark.usefixtures("listener")
+@pytest.mark.parametrize("order", [Order.DROP_FROM, Order.HOLD_FROM, Order.DELAY_FROM, Order.MUTE_TO])
+@pytest.mark.parametrize("sender", [0, 1], ids=["dialer", "listener"])
+async def test_queue_link_carries_nothing_past_a_fault(cells: NodeFaultControls, order: Order, sender: int) -> None:
+    one = await Node(1).start()
+    two = await Node(2).start()
+    try:
+        one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
+        ends = await open_link(one, two)
+        ends[sender].duplex.send(b"before")
+        assert await ends[1 - sender].next() == b"before"
+        cells.mark(order, [1], True)
+        ends[sender].duplex.send(b"after")
+        assert [await end.next() for end in ends] == [CLOSED, CLOSED]
+    finally:
+        await one.stop()
+        await two.stop()
