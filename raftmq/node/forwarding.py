@@ -19,10 +19,15 @@ from raftmq.node.broker.dispatch.forwarded_responses import reserve_memory_until
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.peers import Links
-from raftmq.node.scheduling.scheduler import Flow, current_flow
+from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 
 REMOTE_FLOWS_MAX = 4_096
 """How many connections of other nodes are remembered with their share of this node's time."""
+
+
+def remote_flows(scheduler: Scheduler) -> Callable[[str, str], Flow]:
+    """Return a function that finds the flow of a user's connection to another node."""
+    return lru_cache(REMOTE_FLOWS_MAX)(partial(Flow, scheduler))
 
 
 async def forward_call(
@@ -53,12 +58,18 @@ async def forward_call(
 class ForwardedCalls:
     """Serves the calls of other nodes, each in the share of this node's time that its client connection has."""
 
-    def __init__(self, dispatcher: CallDispatcher, peer_methods: PeerMethods, is_started: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        dispatcher: CallDispatcher,
+        peer_methods: PeerMethods,
+        remote_flow: Callable[[str, str], Flow],
+        is_started: Callable[[], bool],
+    ) -> None:
         self.receives = ForwardedReceives()
         self._dispatcher = dispatcher
         self._peer_methods = peer_methods
         self._is_started = is_started
-        self._remote_flow = lru_cache(REMOTE_FLOWS_MAX)(partial(Flow, dispatcher.scheduler))
+        self._remote_flow = remote_flow
 
     async def serve(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
         """Handle a call from another node: a forwarded client call ("/...") or a peer method. Raises RaftmqError."""

@@ -15,7 +15,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import ClusterIdentity, identify_peers
 from raftmq.node.controller.peer_addresses import PeerAddresses
-from raftmq.node.io_interfaces import SnapshotPart, Transport
+from raftmq.node.io_interfaces import AcceptDuplex, SnapshotPart, Transport
 from raftmq.node.replica.local_replicas import LocalReplicas
 
 
@@ -31,6 +31,7 @@ class Links(Transport, Protocol):
     async def forward(
         self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
     ) -> peer_pb2.ForwardResponse: ...
+    async def open_queue_link(self, node: NodeId, accept: AcceptDuplex) -> None: ...
     async def identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse: ...

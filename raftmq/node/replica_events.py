@@ -13,6 +13,8 @@ from raftmq.common.ids import (
     NodeId,
 )
 from raftmq.config import NodeConfig
+from raftmq.node.broker.queue_links.client import QueueLinks
+from raftmq.node.broker.queue_links.server import LinkServer
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import UnusedTopics
 from raftmq.node.forwarding import ForwardedCalls
@@ -56,6 +58,8 @@ class _NodeComponents(Protocol):
     unused_topics: UnusedTopics
     follower: MetadataFollower
     forwarded_calls: ForwardedCalls
+    link_server: LinkServer
+    queue_links: QueueLinks
 
 
 class NodeEvents(ReplicaEvents):
@@ -73,12 +77,14 @@ class NodeEvents(ReplicaEvents):
             _log.info("replicas in sync", group=notice.group, term=notice.term, nodes=list(notice.in_sync))
         if self._node.is_started:
             self._node.controller.wake_waiting()
+            self._node.queue_links.on_leader_known()
 
     def on_peer_stalled(self, node: NodeId) -> None:
         self._links.on_stall(node)
 
     def on_peer_silent(self, node: NodeId) -> None:
         self._node.forwarded_calls.receives.cancel(node)
+        self._node.link_server.close_link(node)
 
     def on_probation_changed(self, node: NodeId, has_begun: bool) -> None:
         if has_begun:

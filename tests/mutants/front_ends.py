@@ -16,12 +16,13 @@ from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
 from raftmq.node.monitoring import diagnostics
 from raftmq.node.partition.leader import queue_full
 from raftmq.node.queues.inherited_leases import InheritedLeases
+from raftmq.node.queues.subscription import Subscription
 from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.queues import publish_batcher
-from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import Settlement
+from raftmq.protocols.amqp.queues.settlements import Settlements
 from raftmq.protocols.kafka.fetch import fetches
 from raftmq.protocols.kafka.produce import produce_handlers as kafka_records
 from raftmq.protocols.kafka.produce.append_order import AppendOrder
@@ -178,10 +179,25 @@ def new_leader_forgets_receive_attempts(patch: Patch) -> None:
     patch.setattr(InheritedLeases, "take", lambda *_: None)
 
 
-@mutant("front ends", ORDER, "test_lease_of_a_call_that_reported_only_its_acknowledgements_is_not_overtaken")
-def attempt_id_changed_after_an_empty_response(patch: Patch) -> None:
-    """An AMQP consumer's next receive call cannot collect the lease of one that reported only its acknowledgements."""
-    rewrite(patch, LeasedQueue, "_receive", "if received.messages or not received.combines_acks:", "if True:")
+@mutant("front ends", ORDER, "test_delivery_that_is_lost_with_its_leader_is_not_overtaken")
+def subscription_numbers_its_leases_apart(patch: Patch) -> None:
+    """The call after a subscription cannot collect the leases whose pushes were lost."""
+    rewrite(patch, Subscription, "advance", "self._number += 1", "self._number += 1_000")
+
+
+LINKS = "tests/protocols/amqp/durable/test_queue_links.py"
+
+
+@mutant("front ends", LINKS, "test_leader_pushes_no_more_than_the_prefetch")
+def subscription_keeps_its_credit(patch: Patch) -> None:
+    """A leader pushes messages to a node whose consumers have no room for them."""
+    rewrite(patch, Subscription, "advance", "left - messages", "left")
+
+
+@mutant("front ends", LINKS, "test_acknowledgements_that_wait_at_a_leader_survive_its_death")
+def lingering_acks_count_as_durable(patch: Patch) -> None:
+    """Acknowledgements that were lost with their link are not repeated."""
+    rewrite(patch, Settlements, "_on_acks_answered", "if late is None:", "if False:")
 
 
 CUT_OFF = "tests/node/broker/dispatch/test_cut_off_watch.py"

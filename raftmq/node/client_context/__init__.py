@@ -1,6 +1,7 @@
 """The one way from a front end into the node.
 
 context      ``ClientContext`` makes a client's broker calls and appends, with its permissions and quotas
+linked_calls ``LinkedCalls`` publishes, consumes and acknowledges over the links to the queues' leaders
 node_access  ``NodeAccess``, which a context has as ``node``: the metadata, the leaders, the clock and the budgets
 interfaces   what ``NodeAccess`` shows of the parts of a node
 
@@ -24,13 +25,15 @@ from raftmq.node.broker.groups import GROUP_NAMES, METADATA_BYTES_MAX
 from raftmq.node.broker.metadata_view import NAME_SHOWN
 from raftmq.node.broker.produce import with_kafka_sequences
 from raftmq.node.broker.publish import TOPICS_MAX
+from raftmq.node.broker.queue_links.feed import Feed
 from raftmq.node.broker.queues.admin import REDRIVE_MAX
 from raftmq.node.broker.queues.dead_letters import Carrier, DeadLetter
 from raftmq.node.broker.queues.groups import settings_to_proto
-from raftmq.node.broker.queues.receive import ACKS_MAX, BYTES_MAX, partition_of_token
+from raftmq.node.broker.queues.receive import BYTES_MAX, partition_of_token
 from raftmq.node.broker.security.quotas import FETCH_BYTES, client_name_for_host
 from raftmq.node.client_context.context import CALL_MS, QUOTA_WAIT_S, RETRY_PAUSE_S, ClientContext, PrivilegedMethods
 from raftmq.node.client_context.interfaces import IdleQueue, Leadership, LedPartitions, LedQueues
+from raftmq.node.client_context.linked_calls import LinkedCalls
 from raftmq.node.client_context.node_access import NodeAccess
 from raftmq.node.controller.policy_rollout import names_per_batch
 from raftmq.node.controller.unused_topics import StreamPosition
@@ -46,9 +49,9 @@ from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.queues.lease_grace import amqp_worker_name
 from raftmq.node.queues.orphaned_leases import share_member_worker_name
 from raftmq.node.queues.settings import may_acks_unblock_delivery
+from raftmq.node.queues.subscription import Credit
 
 __all__ = [
-    "ACKS_MAX",
     "ANY_SIZE",
     "BYTES_MAX",
     "CALL_MS",
@@ -80,7 +83,9 @@ __all__ = [
     "ConnectionTable",
     "ConsumedSource",
     "ConsumerState",
+    "Credit",
     "DeadLetter",
+    "Feed",
     "FetchResult",
     "Forward",
     "Headers",
@@ -88,6 +93,7 @@ __all__ = [
     "Leadership",
     "LedPartitions",
     "LedQueues",
+    "LinkedCalls",
     "NodeAccess",
     "Offsets",
     "PeerMethods",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from raftmq.common.auth.principals import NODE
@@ -15,6 +15,7 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.queue_links.client import Link
 from raftmq.node.broker.queues.receive import release_undelivered_messages
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.client_context.interfaces import (
@@ -34,9 +35,16 @@ ELECTION_POLL_S = 0.1
 class NodeAccess:
     """Everything that a front end may use without a broker call. Only a ``ClientContext`` makes calls."""
 
-    def __init__(self, view: MetadataView, dispatcher: CallDispatcher, groups: CoordinatedGroups) -> None:
+    def __init__(
+        self,
+        view: MetadataView,
+        dispatcher: CallDispatcher,
+        groups: CoordinatedGroups,
+        link_to_leader: Callable[[GroupId], Link | None] = lambda _: None,
+    ) -> None:
         self._view = view
         self._dispatcher = dispatcher
+        self._link_to_leader = link_to_leader
 
         self.cluster: ClusterMetadata = view.controller
         self.topic = view.topic

@@ -7,6 +7,7 @@ The queue leader is a synchronous state machine: events go in, and log entries a
     ├ views                   what the parts may use of their partition and their group
     └ group_leader            one group: serves receive calls and grants leases
       ├ pending_receives      waiting receive calls, and those that a client may retry
+      ├ subscription          a consumer's standing credit, as a series of such calls
       ├ read_ahead            enqueues new records into the group
       ├ preloader             loads records from the object store before they are leased
       ├ expiry_sweeper        removes records that expire or overflow

@@ -30,7 +30,7 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: ReceiveL
     after a quarter of the lease are released as undelivered, and in an ordered group all later ones too.
     """
     granted = leased.granted
-    if (whole := _cached_deliveries(records, granted, max_bytes)) is not None:
+    if (whole := cached_deliveries(records, granted, max_bytes)) is not None:
         return whole
     deliveries: list[Delivery] = []
     unreadable: list[int] = []
@@ -106,7 +106,7 @@ async def _read_before_deadline(records: Records, offset: Offset, until: float) 
         raise TimeoutError from None
 
 
-def _cached_deliveries(cache: Records, granted: Granted, max_bytes: int) -> list[Delivery] | None:
+def cached_deliveries(cache: Records, granted: Granted, max_bytes: int) -> list[Delivery] | None:
     """Build a lease's deliveries from the record cache, as a fast path with no Python code per message. Return None
     unless they are first deliveries of consecutive cached records that fit within `max_bytes`.
     """

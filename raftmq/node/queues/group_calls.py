@@ -6,7 +6,7 @@ Each method passes events to the group's leader and waits for the results. It ke
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -67,6 +67,8 @@ from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, Purpose, Reser
 
 CATCH_UP_MS = 1_000
 STEP_TIMEOUT_MS = 10_000
+NEXT_LEASE_MS = 10
+"""While there is a backlog, even an urgent acknowledgement waits this long for the next lease, which is about due."""
 RESERVED_MAX = 50_000
 """Maximum number of messages that a transaction acknowledges per partition and group. Every replica applies its end in
 one step."""
@@ -186,6 +188,31 @@ class GroupCalls:
         if Status.DUPLICATE in statuses and self.state is not None:
             restore_original_statuses(self.state, request, statuses)
         return statuses
+
+    def begin_acks(self, request: SettleRequest, linger_ms: int, done: Callable[[list[Status] | None], None]) -> bool:
+        """Acknowledge messages without a task or a timeout. `done` gets their statuses, or None after an error.
+
+        Return whether they linger until another entry. The caller must then end that within `linger_ms`.
+        """
+        leader = self.leader
+        leases = leader.scope.invalidate_foreign_leases(group_tokens_by_lease(request.tokens), self.state)
+        ops = request.ops(self.queue, leases)
+        answers: list[QueueAnswer | RaftmqError] = []
+
+        def on_answer(answer: QueueAnswer | RaftmqError) -> None:
+            answers.append(answer)
+            if len(answers) == len(ops):
+                applied = [answer for answer in answers if not isinstance(answer, RaftmqError)]
+                done(statuses_of(len(request.tokens), leases, applied) if len(applied) == len(ops) else None)
+
+        lingers = leader.may_linger(ops, linger_ms)
+        now = self.driver.tick()
+        for op in ops:
+            if lingers:
+                leader.outputs.add_passenger(op, on_answer, now + linger_ms)
+            else:
+                leader.outputs.submit(op, on_answer, by=now + NEXT_LEASE_MS if leader.ready else 0)
+        return lingers
 
     async def reserve(self, request: TransactionalAckRequest) -> list[Status]:
         """Reserve messages so that they are acknowledged when a transaction commits. Return the status of each: OK or

@@ -84,6 +84,7 @@ class GroupLeader:
         self.queue = QueueId(record.id)
         self.record = record
         self.scope = LeaseScope(partition.settings_context().cluster_id, self.queue)
+        self.is_closed = False
         self.import_token = b""
         """The newest fencing token of a mirror (``state_import``)."""
         self._states = partition.machine.queues.groups
@@ -246,25 +247,28 @@ class GroupLeader:
 
     def linger_until(self, call: PendingReceive, acks: Sequence[Settle]) -> Tick:
         """Return until when the `acks` that came with `call` may wait for another entry, or 0 if they may not.
-
-        Their caller learns nothing before the call ends anyway. They do not wait if they may make other messages
-        deliverable or make room for new ones.
+        Their caller learns nothing before the call ends anyway.
         """
-        state = self.state
-        settings = self.record.settings
-        if state is None or call.outcome is not None or not call.request.wait_ms:
-            return Tick(0)
-        if may_acks_unblock_delivery(settings) or state.breaker_until:
+        if call.outcome is not None or not call.request.wait_ms:
             return Tick(0)
         linger_ms = min(RIDE_ALONG_MS, call.request.wait_ms) if self.partition.is_node_loaded else ACK_LINGER_MS
+        return Tick(self.partition.tick() + linger_ms if self.may_linger(acks, linger_ms) else 0)
+
+    def may_linger(self, acks: Sequence[Settle], linger_ms: int) -> bool:
+        """Return whether `acks` may wait this long for another entry. They do not if they may make other messages
+        deliverable or make room for new ones, or if a lease may expire meanwhile.
+        """
+        state = self.state
+        if state is None or may_acks_unblock_delivery(self.record.settings) or state.breaker_until:
+            return False
         leases = state.leases
         later = self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS
-        lasts = all(op.lease not in leases.moved and leases.find_live(op.lease, op.secret, later) for op in acks)
-        return Tick(self.partition.tick() + linger_ms if lasts else 0)
+        return all(op.lease not in leases.moved and leases.find_live(op.lease, op.secret, later) for op in acks)
 
     def close(self, error: RaftmqError) -> None:
         """End all that waits with `error`, because the group was deleted or the leadership has ended. A call with a
         grant in flight fails too if that yields no messages."""
+        self.is_closed = True
         self._rejection_error = error
         self.fail_pending(error)
         self.sweeper.close()

@@ -63,18 +63,22 @@ class LocalQueues:
         await self._replicas.wait_until_serving(partition, Tick(self.clock.tick() + SERVING_MS))
         return GroupCalls(self.driver(partition), record)
 
+    def serving(self, partition: GroupId, record: QueueGroupRecord) -> GroupCalls | None:
+        """Like ``group``, but return None instead of waiting or raising."""
+        replica = self._replicas.led_replicas.get(partition)
+        return GroupCalls(self.driver(partition), record) if replica is not None and replica.can_serve() else None
+
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
         """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
         the log, or 0 if this node does not serve the partition.
         """
-        replica = self._replicas.led_replicas.get(partition)
-        return self.driver(partition).leader.group(record).ready if replica is not None and replica.can_serve() else 0
+        group = self.serving(partition, record)
+        return 0 if group is None else group.leader.ready
 
     def idle(self, partition: GroupId, record: QueueGroupRecord) -> GroupLeader | None:
         """Return a queue group's leader if this node serves the partition and the group is idle, and otherwise None."""
-        replica = self._replicas.led_replicas.get(partition)
-        group = self.driver(partition).leader.group(record) if replica is not None and replica.can_serve() else None
-        return group if group is not None and group.is_idle else None
+        group = self.serving(partition, record)
+        return group.leader if group is not None and group.leader.is_idle else None
 
     def driver(self, partition: GroupId) -> QueueDriver:
         """Return the object that serves a partition's queue groups in the current term, creating it if necessary.

@@ -94,6 +94,17 @@ class Outputs:
         self.due = min(self.due, by)
         self.wake()
 
+    def add_passenger(self, op: QueueOp, done: Done, by: int) -> None:
+        """Like ``submit``, but without a pass to set a timer. The caller calls ``stop_lingering`` before the tick `by`,
+        if the op ``is_lingering`` still."""
+        assert not self.is_closed
+        self._pending_ops.append(SubmittedOp(op, done, None))
+        self.due = min(self.due, by)
+
+    @property
+    def is_lingering(self) -> bool:
+        return 0 < self.due < inf
+
     def stop_lingering(self) -> None:
         """Stop the pending ops from waiting."""
         if self._pending_ops:

@@ -11,6 +11,7 @@ import structlog
 
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
+from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.client_context import (
     ClientContext,
@@ -21,6 +22,7 @@ from raftmq.node.client_context import (
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, current_flow
+from raftmq.protocols.amqp.queues.delayed_acks import DelayedAcks
 from raftmq.protocols.log_limiter import LogLimiter
 
 _log = structlog.get_logger(__name__)
@@ -68,6 +70,7 @@ class AmqpContext:
             "amqp", lambda error: _log.error("the amqp port failed with a bug", exc_info=error)
         )
         self.log_limiter = LogLimiter()
+        self.delayed_acks = DelayedAcks()
 
     def with_node_permissions(self, grant: PrivilegedMethods) -> ClientContext:
         """Return a context that calls the broker with the node's permissions, for work that belongs to no single
@@ -115,6 +118,21 @@ class AmqpContext:
         async with self._memory_wait_lock:
             while self.is_transient_memory_full:  # noqa: ASYNC110  it also depends on the size of the process
                 await asyncio.sleep(PAUSE_S)
+
+
+async def retry_while[T](is_wanted: Callable[[], bool], call: Callable[[], Awaitable[T]]) -> T | None:
+    """Repeat `call` after retriable errors. Return None once its result is no longer wanted."""
+    pause_s = PAUSE_S
+    while True:
+        try:
+            return await call()
+        except RaftmqError as error:
+            if not error.retriable:
+                raise
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, PAUSE_MAX_S)
+        if not is_wanted():
+            return None
 
 
 class OperationCounter:

@@ -23,7 +23,7 @@ from tests.support.steps import TracedCall, describe, total_steps, tracing
 
 pytestmark = pytest.mark.extended
 
-BOUNDS = {False: (91_000, 2.1, 2.1), True: (68_500, 1.1, 1.1)}
+BOUNDS = {False: (82_500, 2.1, 2.1), True: (62_000, 1.1, 1.1)}
 """The steps of all nodes, and the writes and syncs of each, by whether the nodes are loaded. They are at most 5 % above
 the present counts. Lower them when the path gets shorter."""
 MESSAGES = 14

@@ -46,7 +46,7 @@ from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.queues.waiting_receive import WaitingReceive
 from raftmq.node.queues.lease_grace import node_of_amqp_worker
-from raftmq.node.queues.request_types import DeliveryToken, ReceiveRequest, ReceiveResult, SettleRequest
+from raftmq.node.queues.request_types import Delivery, DeliveryToken, ReceiveRequest, ReceiveResult, SettleRequest
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2
@@ -117,6 +117,25 @@ def add_token_statuses(response: Any, statuses: Sequence[Status]) -> None:
             response.already_processed.append(position)
         elif settle_status not in _SUCCESS:
             response.at_end.append(position)
+
+
+def add_deliveries(
+    response: queue_pb2.ReceiveResponse, partition: int, secret: bytes, deliveries: Sequence[Delivery]
+) -> None:
+    """Add the messages of one lease to a response."""
+    # Setting fields in place is faster than passing them as arguments, which would copy each record once more.
+    add = response.messages.add
+    pack = partial(_TOKEN.pack, TOKEN_VERSION, partition)
+    for lease, offset, record, attempt, failures, wall_ms, first_ms in deliveries:
+        message = add()
+        message.partition = partition
+        message.offset = offset
+        message.token = pack(lease, offset, secret)
+        message.attempt = attempt
+        message.failures = failures
+        message.append_time_ms = wall_ms
+        message.first_delivery_time_ms = first_ms
+        message.record.CopyFrom(record)
 
 
 # -- the method --------------------------------------------------------------------------------------------------------
@@ -246,24 +265,10 @@ class ReceiveMethod:
 
     @staticmethod
     def _build_response(partition: int, received: ReceiveResult, header: Any) -> queue_pb2.ReceiveResponse:
-        # Setting fields in place is faster than passing them as arguments. An argument that is a message, such as a
-        # record or a duration from `milliseconds`, would be copied once more.
         response = queue_pb2.ReceiveResponse(header=header, ready=received.ready, is_suspect=received.is_suspect)
         response.lease.FromMilliseconds(received.lease_ms)
         response.waited.FromMilliseconds(received.waited_ms)
-        add = response.messages.add
-        secret = received.secret
-        pack = partial(_TOKEN.pack, TOKEN_VERSION, partition)
-        for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
-            message = add()
-            message.partition = partition
-            message.offset = offset
-            message.token = pack(lease, offset, secret)
-            message.attempt = attempt
-            message.failures = failures
-            message.append_time_ms = wall_ms
-            message.first_delivery_time_ms = first_ms
-            message.record.CopyFrom(record)
+        add_deliveries(response, partition, received.secret, received.deliveries)
         return response
 
     # -- any partition -----------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records.batch import BrokerBuiltBatch, check_batch
 from raftmq.errors import Outcome, OutOfOrderSequence, QueueFull, RaftmqError, UnknownProducer
 from raftmq.node.background_tasks import complete_future
-from raftmq.node.client_context import ANY_SIZE, CALL_MS, Acks, CheckedAppend
+from raftmq.node.client_context import ANY_SIZE, CALL_MS, Acks, CheckedAppend, LinkedCalls
 from raftmq.node.net.interceptor import drop_tracebacks
 from raftmq.node.scheduling.memory_budget import CopyReservation
 from raftmq.protocols import privileged_calls
@@ -48,6 +48,7 @@ class BatchProducer:
         self._topic = topic
         self._back_off = pause
         self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._linked = LinkedCalls(self._broker)
         self._producer = 0
         self._sequences_by_partition: dict[int, int] = {}
 
@@ -107,15 +108,18 @@ class BatchProducer:
         header = batch.header
         header.producer_id = self._producer
         header.first_sequence = self._sequences_by_partition.get(partition, 0)
-        await (self._try_begin_local_append(topic, partition, batch) or self._call_produce(topic, partition, batch))
+        if self._leads(topic, partition):
+            stored = self._try_begin_local_append(topic, partition, batch)
+        else:
+            stored = self._linked.begin_append(topic, partition, batch)
+        if stored is None or not await stored:
+            await self._call_produce(topic, partition, batch)
         self._sequences_by_partition[partition] = header.first_sequence + header.count
 
     def _try_begin_local_append(
         self, topic: TopicRecord, partition: int, batch: BrokerBuiltBatch
     ) -> Awaitable[object] | None:
-        """Hand a batch to the leader if that is on this node and can take it now."""
-        if not self._leads(topic, partition):
-            return None
+        """Hand a batch to the leader on this node, if that can take it now."""
         checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
         stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         append = CheckedAppend(topic.name, partition, checked, Acks.ALL, CALL_MS, topic.topic_id)

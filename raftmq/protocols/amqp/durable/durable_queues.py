@@ -30,15 +30,14 @@ from raftmq.errors import (
     RaftmqError,
     UnknownTopic,
 )
-from raftmq.node.client_context import ACKS_MAX, BYTES_MAX, CALL_MS, duration_from_ms, may_acks_unblock_delivery
+from raftmq.node.client_context import LinkedCalls, duration_from_ms, may_acks_unblock_delivery
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.batch_producer import BatchProducer
 from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
 from raftmq.protocols.amqp.durable.outgoing_batch import Item, OutgoingBatch, size_of, split_into_batches
+from raftmq.protocols.amqp.durable.topic_worker import TopicWorker
 from raftmq.protocols.amqp.effective_arguments import with_policy
-from raftmq.protocols.amqp.queues.consumer_selection import Demand
-from raftmq.protocols.amqp.queues.leased_delivery import ReceiveResult
 from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES, BATCH_MAX, Outbox
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
@@ -84,13 +83,12 @@ class Topic(Outbox[Item]):
         self.label = record.settings.amqp_settings
         self._name = record.name
         self._broker = context.with_node_permissions(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._linked = LinkedCalls(self._broker)
         self._is_non_amqp_topic = not record.settings.amqp_settings
         self._has_consumers = has_consumers
         self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
         self._is_paced = False
         """Whether the queue had a length limit when its last batch was formed."""
-        self._ready_count = 0
-        """The number of messages that the last lease left ready."""
         self._producer = BatchProducer(context, self._topic_record, self._back_off)
         self._round_robin_counter = 0
 
@@ -256,27 +254,21 @@ class Topic(Outbox[Item]):
         addressed.group = GROUP
         return await self._broker.call(method, request, group=self._sole_raft_group())
 
-    async def receive(
-        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
-    ) -> ReceiveResult:
-        request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True, lease_grace=True)
-        request.worker_weight, request.worker_priority = demand
-        request.only_existing_group = True  # a consumer must not bring a deleted queue back
-        request.topic_id = self.identity  # this node may not know yet that the queue was replaced
-        request.max_wait.FromMilliseconds(wait_ms)
-        if self._ready_count:  # A backlog of large messages must shrink as fast as publishers can add to it.
-            request.max_bytes = BYTES_MAX
-        if (group := self._sole_raft_group()) is not None:
-            request.partition = 0
-            request.attempt_id = attempt
-            request.reuse_attempt_id = True
-            request.acks.extend(acks[:ACKS_MAX])
-        rest = acks if group is None else acks[ACKS_MAX:]
-        late = await self.settle(Settlement.ACK, rest) if rest else 0
-        request.topic = self._name
-        request.group = GROUP
-        response = await self._broker.call(rpc_methods.RECEIVE, request, CALL_MS + wait_ms, group=group)
-        self._ready_count = response.ready
+    def new_worker(self, name: str) -> TopicWorker:
+        request = queue_pb2.ReceiveRequest(
+            topic=self._name,
+            topic_id=self.identity,  # this node may not know yet that the queue was replaced
+            group=GROUP,
+            only_existing_group=True,  # a consumer must not bring a deleted queue back
+            worker=name,
+            lease=_LEASE,
+            lease_grace=True,
+            fill=True,
+        )
+        leave = partial(self._leave, name)
+        return TopicWorker(self._linked.new_feed(request, self._sole_raft_group), self._messages_of, leave)
+
+    def _messages_of(self, response: queue_pb2.ReceiveResponse) -> list[Message]:
         name = self.declared.name
         seals = self._context.cluster.image.users.seals
         messages = []
@@ -284,14 +276,22 @@ class Topic(Outbox[Item]):
             record = message.record
             envelope = envelope_of(record, name, seals, message.append_time_ms)
             messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
-        combines_acks = group is not None
-        settings = self._queue_group_settings()
-        may_delay_acks = combines_acks and settings is not None and not may_acks_unblock_delivery(settings)
-        late += len(response.acked.failures)
-        return ReceiveResult(messages, response.ready, late, combines_acks, may_delay_acks)
+        return messages
 
-    async def leave(self, worker: str) -> None:
+    async def _leave(self, worker: str) -> None:
         await self._call_queue_service(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
+
+    @property
+    def may_delay_acks(self) -> bool:
+        settings = self._queue_group_settings()
+        return settings is not None and not may_acks_unblock_delivery(settings)
+
+    def begin_acks(self, tokens: Sequence[bytes], done: Callable[[int | None], None]) -> bool:
+        try:
+            group = self._sole_raft_group()
+        except UnknownTopic:
+            return False
+        return group is not None and self._linked.begin_acks(group, self._name, GROUP, tokens, done)
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         if settlement is Settlement.REJECT and self._keeps_dead_letters():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum
 from itertools import count
@@ -11,7 +12,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import Exhausted, QueueFull, RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
 from raftmq.protocols.amqp.queues.consumer_selection import Demand
-from raftmq.protocols.amqp.queues.leased_delivery import ReceiveResult
+from raftmq.protocols.amqp.queues.lease_source import ReceiveResult
 from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queues.queued_message import Message
@@ -94,6 +95,8 @@ class PeerPublisher(Outbox[amqp_pb2.QueuedMessage]):
 class RemoteQueue:
     """Publishes to and leases messages from a transient queue on another node, `home`."""
 
+    may_delay_acks = False
+
     def __init__(self, key: str, home: QueueHome, node: PeerPublisher) -> None:
         self.declared = home.declared
         self.identity = self.home = home
@@ -108,21 +111,11 @@ class RemoteQueue:
         response = await self.outbox.call(CALL, request.SerializeToString(), CALL_MS + request.wait_ms)
         return amqp_pb2.QueueCallResponse.FromString(response)
 
-    async def receive(
-        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
-    ) -> ReceiveResult:
-        late = await self.settle(Settlement.ACK, acks) if acks else 0
-        response = await self.call(
-            QueueOperation.RECEIVE, worker=worker, attempt_id=attempt, count=count, wait_ms=wait_ms, **demand._asdict()
-        )
-        taken = [
-            Message(Envelope.parse(message.envelope), message.body, message.deliveries, message.token)
-            for message in response.messages
-        ]
-        return ReceiveResult(taken, response.count, late)
+    def new_worker(self, name: str) -> RemoteWorker:
+        return RemoteWorker(self, name)
 
-    async def leave(self, worker: str) -> None:
-        await self.call(QueueOperation.LEAVE, worker=worker)
+    def begin_acks(self, tokens: Sequence[bytes], done: Callable[[int | None], None]) -> bool:
+        return False
 
     async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
         return (await self.call(QueueOperation.SETTLE, verdict=settlement, tokens=tokens)).count
@@ -141,3 +134,42 @@ class RemoteQueue:
 
     async def purge(self) -> int:
         return (await self.call(QueueOperation.PURGE)).count
+
+
+class RemoteWorker:
+    """Leases messages from a transient queue on another node, with one call for each lease."""
+
+    has_credit = False
+
+    def __init__(self, queue: RemoteQueue, name: str) -> None:
+        self._queue = queue
+        self._name = name
+        self._attempt = secrets.token_hex(8)
+
+    async def receive(self, demand: Demand, count: int, wait_ms: int) -> ReceiveResult:
+        response = await self._queue.call(
+            QueueOperation.RECEIVE,
+            worker=self._name,
+            attempt_id=self._attempt,
+            count=count,
+            wait_ms=wait_ms,
+            **demand._asdict(),
+        )
+        self._attempt = secrets.token_hex(8)
+        taken = [
+            Message(Envelope.parse(message.envelope), message.body, message.deliveries, message.token)
+            for message in response.messages
+        ]
+        return ReceiveResult([taken] if taken else [], response.count)
+
+    async def revoke_credit(self) -> ReceiveResult:
+        return ReceiveResult([])
+
+    def interrupt(self) -> None:
+        """Do nothing, because a call cannot be interrupted."""
+
+    def close(self) -> None:
+        """Do nothing, because the queue forgets a silent worker."""
+
+    async def leave(self) -> None:
+        await self._queue.call(QueueOperation.LEAVE, worker=self._name)

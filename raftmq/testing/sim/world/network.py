@@ -232,6 +232,9 @@ class Network:
         """Draw the one-way latency of a message."""
         return random_between(self._rng, self.conditions.latency)
 
+    def after(self, micros: int, call: Callable[..., None], *arguments: object) -> None:
+        self._agenda.after(micros, call, *arguments)
+
     def after_latency(self, call: Callable[..., None], *arguments: object) -> None:
         """Schedule a call after a one-way latency."""
         self._agenda.after(self.delay(), call, *arguments)

@@ -8,8 +8,8 @@ import pytest
 from pamqp import frame
 from pamqp.commands import Basic, Channel, Connection
 
-from raftmq.protocols.amqp.durable.durable_queues import Topic
-from raftmq.protocols.amqp.transient.remote_client import RemoteQueue
+from raftmq.protocols.amqp.durable.topic_worker import TopicWorker
+from raftmq.protocols.amqp.transient.remote_client import RemoteWorker
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -56,13 +56,13 @@ async def redeliveries_after_a_lost_connection(cluster: FrontEndCluster, *, is_d
 
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_amqp_redeliveries_keep_their_order_if_a_lost_consumer_is_cleaned_up_slowly(monkeypatch, is_durable):
-    source = Topic if is_durable else RemoteQueue
-    leave = source.leave
+    worker = TopicWorker if is_durable else RemoteWorker
+    leave = worker.leave
 
-    async def leave_late(self, worker: str) -> None:
+    async def leave_late(self) -> None:
         await asyncio.sleep(0.5)
-        await leave(self, worker)
+        await leave(self)
 
-    monkeypatch.setattr(source, "leave", leave_late)
+    monkeypatch.setattr(worker, "leave", leave_late)
     with front_end_cluster() as cluster:
         assert cluster.run(redeliveries_after_a_lost_connection(cluster, is_durable=is_durable)) == [b"a", b"b"]

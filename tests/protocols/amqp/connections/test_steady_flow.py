@@ -18,7 +18,7 @@ from raftmq.node.queues.maintenance import COMMIT_NOTICE_MS
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, Scheduler
 from raftmq.protocols.amqp.declarations import LEASE_MS
 from raftmq.protocols.amqp.durable.durable_queues import Topic
-from raftmq.protocols.amqp.queues.leased_delivery import ACK_INTERVAL_MS, FLOW_MS
+from raftmq.protocols.amqp.queues.delayed_acks import ACK_INTERVAL_S
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
 from tests.support.protocols.simulated import front_end_cluster
@@ -26,6 +26,8 @@ from tests.support.protocols.simulated import front_end_cluster
 pytestmark = pytest.mark.extended
 
 MESSAGES = 50
+ACK_DELAY_MAX_S = 0.25
+"""The manual promises this for a node that is not loaded."""
 
 
 def leading(cluster, queue="jobs"):
@@ -53,7 +55,7 @@ def test_steady_amqp_traffic_costs_two_raft_entries_per_publish_delivery_and_ack
                 await asyncio.sleep(0.03)
             replica, state = leading(cluster)
             assert replica.node.last_index - first_index <= 2 * MESSAGES + 1
-            await asyncio.sleep(3 * FLOW_MS / 1000)
+            await asyncio.sleep(ACK_DELAY_MAX_S + 0.03)
             assert state.counters[QueueCounter.ACKED] == MESSAGES + 5
 
     with front_end_cluster() as cluster:
@@ -68,15 +70,14 @@ async def deliver_slowly(amqp, queue="jobs", **arguments):
     """Return the tag of a delivery that is not part of a steady flow, from a new queue."""
     await amqp.declare(queue, **arguments)
     await amqp.consume(queue, 10, consumer_tag=queue)
-    await asyncio.sleep(2 * FLOW_MS / 1000)
+    await asyncio.sleep(0.2)
     await amqp.publish(queue, b"job")
     return (await amqp.delivery()).tag
 
 
 async def next_interval(cluster, node):
     """Wait until an interval for acknowledgements has just begun on the clock of `node`."""
-    interval_s = ACK_INTERVAL_MS / 1000
-    await asyncio.sleep(interval_s - cluster.sim.nodes[node].process.loop.time() % interval_s + 0.005)
+    await asyncio.sleep(ACK_INTERVAL_S - cluster.sim.nodes[node].process.loop.time() % ACK_INTERVAL_S + 0.001)
 
 
 def test_amqp_acks_on_several_low_traffic_queues_are_delayed_briefly_to_share_fsyncs():
@@ -88,9 +89,9 @@ def test_amqp_acks_on_several_low_traffic_queues_are_delayed_briefly_to_share_fs
             syncs = sum(driver.syncs for driver in cluster.sim.storage_drivers)
             for tag in tags:
                 amqp.send(Basic.Ack(tag))
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.005)
             assert not any(acked(cluster, queue) for queue in queues)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(ACK_DELAY_MAX_S)
             assert all(acked(cluster, queue) == 1 for queue in queues)
             assert sum(driver.syncs for driver in cluster.sim.storage_drivers) - syncs <= 3 * len(queues) // 2
 
@@ -100,7 +101,7 @@ def test_amqp_acks_on_several_low_traffic_queues_are_delayed_briefly_to_share_fs
 
 def test_amqp_ack_is_committed_within_the_ack_interval_at_any_rate():
     async def check_later(count):
-        await asyncio.sleep(ACK_INTERVAL_MS / 1000 + 0.03)
+        await asyncio.sleep(ACK_DELAY_MAX_S + 0.03)
         assert acked(cluster) >= count
 
     async def scenario():
@@ -166,7 +167,7 @@ def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_de
         cluster.run(scenario())
 
 
-def test_amqp_publish_uses_the_produce_rpc_only_on_nodes_that_do_not_lead_the_queue(monkeypatch):
+def test_amqp_publish_uses_the_produce_rpc_only_until_the_link_to_the_leader_is_open(monkeypatch):
     call = ClientContext.call
     methods = []
 
@@ -180,8 +181,9 @@ def test_amqp_publish_uses_the_produce_rpc_only_on_nodes_that_do_not_lead_the_qu
         for node in (1, 2, 3):
             async with cluster.amqp(node) as publisher:
                 await publisher.declare("jobs")
-                await publisher.publish("jobs", b"job")
-        assert leading(cluster)[0].machine.last_stable_offset == 3
+                for _ in range(3):
+                    await publisher.publish("jobs", b"job")
+        assert leading(cluster)[0].machine.last_stable_offset == 9
         assert methods.count(rpc_methods.PRODUCE) == 2
 
     with front_end_cluster() as cluster:
@@ -331,10 +333,10 @@ def test_amqp_ack_deferred_during_a_burst_commits_as_soon_as_the_node_is_idle(mo
     async def scenario():
         async with cluster.amqp(1) as amqp:
             amqp.send(Basic.Ack(await deliver_slowly(amqp)))
-            await asyncio.sleep(2 * ACK_INTERVAL_MS / 1000)
+            await asyncio.sleep(2 * ACK_DELAY_MAX_S)
             assert acked(cluster) == 0
             monkeypatch.setattr(Scheduler, "is_loaded", False)
-            await asyncio.sleep(ACK_INTERVAL_MS / 1000 + 0.03)
+            await asyncio.sleep(ACK_DELAY_MAX_S + 0.03)
             assert acked(cluster) == 1
 
     with front_end_cluster() as cluster:
@@ -377,10 +379,13 @@ def test_deferred_amqp_ack_commits_at_once_on_close_passive_declare_cancel_or_na
         for queue, request in requests.items():
             async with cluster.amqp(node) as amqp, cluster.grpc() as grpc:
                 amqp.send(Basic.Ack(await deliver_slowly(amqp, queue)))
-                tag = await flow_slowly(amqp, 3, queue)
+                last = await flow_slowly(amqp, 2, queue)
+                await amqp.publish(queue, b"job")
+                tag = (await amqp.delivery()).tag
+                amqp.send(Basic.Ack(last))
                 await asyncio.sleep(0.3)
-                assert acked(cluster, queue) == 3, "the last one rides with the waiting receive call"
-                if has_ridden:  # Another entry takes it along, and the call goes on waiting.
+                assert acked(cluster, queue) == 3, "the last one waits at the leader"
+                if has_ridden:  # Another entry takes it along.
                     await grpc.queues.set_group(queue, "amqp", QueueSettings(attempts_max=77))
                     await asyncio.sleep(0.3)
                     assert acked(cluster, queue) == 4

@@ -7,8 +7,10 @@ import asyncio
 import pytest
 from pamqp.commands import Basic
 
-from raftmq.node.queues import group_calls
-from raftmq.protocols.amqp.durable.durable_queues import Topic
+from raftmq.errors import Unavailable
+from raftmq.node.broker.queue_links import feed
+from raftmq.node.broker.queue_links.client import QueueLinks
+from raftmq.node.client_context import LinkedCalls
 from tests.support.protocols.simulated import front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -30,17 +32,36 @@ async def consume(consumer, seen):
         consumer.send(Basic.Ack(delivery.tag))
 
 
-@pytest.mark.parametrize("pause_s", [0.03, 1.0], ids=["steady", "idle"])
-def test_delivery_that_is_lost_with_its_leader_is_not_overtaken(pause_s, monkeypatch):
-    read_deliveries = group_calls.read_deliveries
+def withhold_pushes(monkeypatch, offsets):
+    """Lose the first push of each of `offsets`, and return a list that receives them."""
     withheld = []
+    on_response = feed._Subscriber._on_response
 
-    async def never_send_one_response(group, records, leased, max_bytes):
-        if 8 in leased.granted.offsets and not withheld:
-            withheld.extend(leased.granted.offsets)
-            await asyncio.Event().wait()
-        return await read_deliveries(group, records, leased, max_bytes)
+    def lose_pushes(subscriber, response):
+        pushed = [message.offset for message in response.pushed.messages] if response else []
+        if set(pushed) & set(offsets) - set(withheld):
+            withheld.extend(pushed)
+        else:
+            on_response(subscriber, response)
 
+    monkeypatch.setattr(feed._Subscriber, "_on_response", lose_pushes)
+    return withheld
+
+
+def kill(cluster, leader):
+    leader.kill()
+    leader.store.kill()
+
+
+def close_links(cluster, leader):
+    for node in cluster.sim.nodes:
+        leader.process.post(leader.node_core.link_server.close_link, node)
+
+
+@pytest.mark.parametrize("fault", [kill, close_links])
+@pytest.mark.parametrize("lost", [[8], [6, 7, 8]], ids=["one", "several"])
+@pytest.mark.parametrize("pause_s", [0.03, 1.0], ids=["steady", "idle"])
+def test_delivery_that_is_lost_with_its_leader_is_not_overtaken(pause_s, lost, fault, monkeypatch):
     async def scenario():
         async with cluster.amqp(1) as admin:
             await admin.declare("events")
@@ -50,35 +71,32 @@ def test_delivery_that_is_lost_with_its_leader_is_not_overtaken(pause_s, monkeyp
         async with cluster.amqp(third) as publisher, cluster.amqp(far) as consumer:
             await consumer.consume("events", 10)
             consuming = asyncio.create_task(consume(consumer, seen))
-            for body in BODIES[:8]:
+            for body in BODIES[:9]:
                 await publisher.publish("events", body)
                 await asyncio.sleep(pause_s)
-            await publisher.publish("events", BODIES[8])
-            await asyncio.sleep(0.3)
-            assert withheld == [8]
-            leader.kill()
-            leader.store.kill()
+            assert withheld == lost
+            fault(cluster, leader)
             await publisher.publish("events", *BODIES[9:])
             await consuming
 
     seen = {}
-    monkeypatch.setattr(group_calls, "read_deliveries", never_send_one_response)
+    withheld = withhold_pushes(monkeypatch, lost)
     with front_end_cluster() as cluster:
         cluster.run(scenario())
     assert list(seen) == BODIES
 
 
-def test_lease_of_a_call_that_reported_only_its_acknowledgements_is_not_overtaken(monkeypatch):
-    """A leader responds like that if it is deposed after the acknowledgements, and before the lease, are committed."""
-    receive = Topic.receive
+def test_lease_of_a_call_whose_response_is_lost_is_not_overtaken(monkeypatch):
+    """Without a link, each lease is a Receive call."""
+    call = LinkedCalls._call_receive
     withheld = []
 
-    async def withhold_one_lease(source, worker, attempt, demand, count, wait_ms, acks=()):
-        result = await receive(source, worker, attempt, demand, count, wait_ms, acks)
-        if withheld or not acks or not result.messages:
-            return result
-        withheld.extend(result.messages)
-        return result._replace(messages=[])
+    async def lose_one_response(calls, *arguments):
+        response = await call(calls, *arguments)
+        if not withheld and any(message.offset == 8 for message in response.messages):
+            withheld.append(response)
+            raise Unavailable("the response was lost")
+        return response
 
     async def scenario():
         async with cluster.amqp(1) as publisher, cluster.amqp(2) as consumer:
@@ -91,7 +109,8 @@ def test_lease_of_a_call_that_reported_only_its_acknowledgements_is_not_overtake
             await consuming
 
     seen = {}
-    monkeypatch.setattr(Topic, "receive", withhold_one_lease)
+    monkeypatch.setattr(QueueLinks, "to_leader", lambda *_: None)
+    monkeypatch.setattr(LinkedCalls, "_call_receive", lose_one_response)
     with front_end_cluster() as cluster:
         cluster.run(scenario())
     assert withheld
