@@ -44,7 +44,7 @@ PAUSE_CHARGED_S = 0.001
 """A step is charged for its CPU time, or for its elapsed time up to this, so that blocking the loop is not free."""
 PASS_MAX_S = 0.1
 """A longer pass adds only this much to the waits. A process that was frozen has not been overloaded."""
-LOADED_SHARE, LOAD_WINDOW_S = 0.15, 0.1
+LOADED_SHARE, LOAD_WINDOW_S = 0.08, 0.1
 """A node is *loaded* while clients' steps take this share of its time, measured over this long."""
 LOADED_FOR_S = 2.0
 """It stays loaded for this long, except while it is idle: a whole window has not needed a new budget."""
