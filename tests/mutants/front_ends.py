@@ -200,6 +200,12 @@ def lingering_acks_count_as_durable(patch: Patch) -> None:
     rewrite(patch, Settlements, "_on_acks_answered", "if late is None:", "if False:")
 
 
+@mutant("front ends", LINKS, "test_late_frames_of_a_closed_link_release_no_delivered_message")
+def stale_subscription_releases_a_retried_lease(patch: Patch) -> None:
+    """A subscription on a link that was given up releases a message that its consumer holds."""
+    rewrite(patch, Subscription, "cancel", "if call is None or self._is_retry:", "if call is None:")
+
+
 CUT_OFF = "tests/node/broker/dispatch/test_cut_off_watch.py"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
@@ -80,7 +81,8 @@ class LinkedCalls:
         return True
 
     def new_feed(self, request: ReceiveRequest, sole_group: Callable[[], GroupId | None]) -> Feed:
-        return Feed(request, sole_group, self._link_to_leader, self._call_receive)
+        count = partial(self._context.counts.add, rpc_methods.RECEIVE.path, "OK")
+        return Feed(request, sole_group, self._link_to_leader, self._call_receive, count)
 
     async def _call_receive(self, request: ReceiveRequest, wait_ms: int, group: GroupId | None) -> ReceiveResponse:
         return await self._context.call(rpc_methods.RECEIVE, request, CALL_MS + wait_ms, group=group)

@@ -215,7 +215,7 @@ class GroupLeader:
             self._end_call(call, NOTHING)
 
     def end_waits(self) -> None:
-        for call in self._pending_receives:
+        for call in (*self._pending_receives, *self._calls_being_granted):
             self.end_wait(call)
 
     def abandon(self, call: PendingReceive, *, has_failed: bool = False) -> None:
@@ -300,9 +300,13 @@ class GroupLeader:
         )
         if call in self._pending_receives:
             self._pending_receives.remove(call)
-        call.end(outcome)
+        self._answer(call, outcome)
         self.outputs.stop_lingering()
         self.outputs.wake()
+
+    def _answer(self, call: PendingReceive, outcome: ReceiveLease | RaftmqError) -> None:
+        self._retries.note_end(self.queue, call, self.partition.tick())
+        call.end(outcome)
 
     # -- passes ------------------------------------------------------------------------------------------------------
 
@@ -484,11 +488,11 @@ class GroupLeader:
             leased = ReceiveLease(answer, grant.secret)
             self._pending_receives.note_grant(call.request, len(answer.offsets))
             self.suspects.note_delivery(grant.worker, leased)
-            call.end(leased)
+            self._answer(call, leased)
         elif isinstance(answer, RaftmqError):
-            call.end(answer)
+            self._answer(call, answer)
         elif self._rejection_error is not None:
-            call.end(self._rejection_error.copy())
+            self._answer(call, self._rejection_error.copy())
         else:
             self._pending_receives.appendleft(call)  # earlier calls got it all; ``serve`` ends the call if it is due
 

@@ -20,11 +20,11 @@ from raftmq.errors import RaftmqError
 from raftmq.node.queues.request_types import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
-"""Number of the most recent calls per partition that can be retried."""
+"""Number of the most recently ended calls per partition that can be retried."""
 EXPIRY_PAUSE_MS = 1_000
 """Minimum interval between two passes that only remove calls that are too old to be retried."""
 REMEMBERED_MS = 120_000
-"""How long after its last attempt a call can be retried. This is longer than any call takes."""
+"""How long a call can be retried after it has ended, or after its last attempt."""
 
 
 class ReceiveLease(NamedTuple):
@@ -182,24 +182,37 @@ class PendingReceives:
 
 class ReceiveRetries:
     """Remembers the receive calls of one partition and term by queue group and attempt id, so that retries are
-    idempotent."""
+    idempotent. A call that has not ended is never forgotten, because that of a subscription may wait for days."""
 
     def __init__(self) -> None:
+        self._unended: dict[tuple[QueueId, str], PendingReceive] = {}
         self._calls: OrderedDict[tuple[QueueId, str], tuple[PendingReceive, Tick]] = OrderedDict()
-        """Each call with the time of its last attempt, oldest first."""
+        """Each ended call with the time of its end or its last attempt, oldest first."""
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return len(self._unended) + len(self._calls)
 
     def add(self, queue: QueueId, call: PendingReceive, now: Tick) -> None:
         """Remember a new attempt of `call`."""
-        self._calls[queue, call.request.attempt_id] = call, now
+        if call.outcome is None:
+            self._unended[queue, call.request.attempt_id] = call
+        else:
+            self._remember_ended((queue, call.request.attempt_id), call, now)
+
+    def note_end(self, queue: QueueId, call: PendingReceive, now: Tick) -> None:
+        key = queue, call.request.attempt_id
+        if self._unended.pop(key, None) is not None:
+            self._remember_ended(key, call, now)
+
+    def _remember_ended(self, key: tuple[QueueId, str], call: PendingReceive, now: Tick) -> None:
+        self._calls[key] = call, now
         if len(self._calls) > REMEMBERED_MAX:
             self._calls.popitem(last=False)
 
     def take(self, queue: QueueId, attempt_id: str, now: Tick) -> PendingReceive | None:
         """Remove and return the call with this attempt id. Return None if it is unknown or over."""
-        call, _ = self._calls.pop((queue, attempt_id), (None, 0))
+        key = queue, attempt_id
+        call = self._unended.pop(key, None) or self._calls.pop(key, (None, 0))[0]
         return None if call is None or call.is_over(now) else call
 
     def forget(self, queue: QueueId, call: PendingReceive) -> None:

@@ -62,6 +62,8 @@ class Subscription:
         self._credit = Credit(0, 1, 0)
         self._call: PendingReceive | None = None
         self._outcome: ReceiveLease | RaftmqError = NOTHING
+        self._is_retry = False
+        """Whether the call had ended before this subscription made it."""
 
     def add_credit(self, credit: Credit) -> None:
         """A waiting call keeps its place in the line, unless the priority changes. That ends the subscription."""
@@ -71,7 +73,7 @@ class Subscription:
             self._ask()
         elif self.state is State.WAITING and credit.priority != before.priority:
             assert self._call is not None
-            self._leader.end_empty(self._call)
+            self._leader.end_wait(self._call)
 
     def take(self) -> ReceiveLease | None:
         """Return the lease that the call has got, and go on with ``advance`` or ``leave_lease``. Return None, and end,
@@ -96,12 +98,18 @@ class Subscription:
         assert self.state is State.ANSWERED
         self.state = State.ENDED
 
-    def cancel(self) -> None:
-        """End, and release what is leased but was not taken."""
-        is_calling = self.state in (State.WAITING, State.ANSWERED)
+    def cancel(self) -> bool:
+        """End, and release a lease that was not taken. Return whether one is left for a retry instead.
+
+        That is a lease which an earlier attempt has got. Its consumer may have received it since, if this subscription
+        came over a link that the consumer has given up.
+        """
+        call = self._own_call() if self.state in (State.WAITING, State.ANSWERED) else None
         self.state = State.ENDED
-        if is_calling and (call := self._own_call()) is not None:
-            self._leader.abandon(call)
+        if call is None or self._is_retry:
+            return call is not None
+        self._leader.abandon(call)
+        return False
 
     def _own_call(self) -> PendingReceive | None:
         """Return the latest call, unless a retry has taken it over."""
@@ -130,7 +138,8 @@ class Subscription:
             self._call = self._leader.receive(request, self._on_outcome)
         except QueuePaused as error:
             self._on_outcome(error.copy())
-        if self.state is State.ANSWERED:
+        self._is_retry = self.state is State.ANSWERED
+        if self._is_retry:
             self._wake()
 
     def _on_outcome(self, outcome: ReceiveLease | RaftmqError) -> None:

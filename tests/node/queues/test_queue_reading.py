@@ -115,5 +115,5 @@ def test_receive_skips_leased_messages_that_were_trimmed(queue: Queue, monkeypat
         return await at(records, offset)
 
     monkeypatch.setattr(Records, "batch_at", trimmed)
-    monkeypatch.setattr(deliveries, "_cached_deliveries", lambda *_: None)  # as if the cache had evicted them
+    monkeypatch.setattr(deliveries, "cached_deliveries", lambda *_: None)  # as if the cache had evicted them
     assert take(queue, SettleKind.ACK, 3) == [3]

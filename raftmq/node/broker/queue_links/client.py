@@ -23,6 +23,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queue_links.frames import FrameWriter, Loopback
 from raftmq.node.broker.queue_links.server import LinkServer
 from raftmq.node.io_interfaces import AcceptDuplex, Duplex
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import current_flow
 
 REOPEN_S = 1.0
@@ -38,8 +39,9 @@ OpenDuplex = Callable[[NodeId, AcceptDuplex], Awaitable[None]]
 class Link:
     """An open link to the node `leader`."""
 
-    def __init__(self, leader: NodeId, duplex: Duplex, on_closed: Callable[[Link], None]) -> None:
+    def __init__(self, leader: NodeId, duplex: Duplex, budget: MemoryBudget, on_closed: Callable[[Link], None]) -> None:
         self.leader = leader
+        self._budget = budget
         self._duplex = duplex
         self._writer = FrameWriter(duplex, LinkRequests)
         self._on_closed = on_closed
@@ -50,7 +52,11 @@ class Link:
 
     @property
     def has_room(self) -> bool:
-        return self._writer.has_room
+        return self._writer.has_room and self.has_memory()
+
+    def has_memory(self) -> bool:
+        """Return whether half of this node's budget is free. Pushes need that, because they have no reservation."""
+        return 2 * self._budget.used_bytes < self._budget.allowed_bytes
 
     def begin(self, group: GroupId, on_response: OnResponse, size: int = 0) -> LinkRequest:
         """Return a new request of about `size` bytes for the leader of `group`, which the caller fills in."""
@@ -149,7 +155,7 @@ class QueueLinks:
             self._opening.discard(node)
 
     def _on_opened(self, node: NodeId, duplex: Duplex) -> Link:
-        link = self._links[node] = Link(node, duplex, self._on_closed)
+        link = self._links[node] = Link(node, duplex, self._view.local_partitions.budget, self._on_closed)
         return link
 
     def _on_closed(self, link: Link) -> None:

@@ -25,8 +25,8 @@ WINDOW_BYTES = 256 * 1024
 SMALL_BYTES = WINDOW_BYTES // 4
 """After a larger lease, the next one is probably too large to be pushed."""
 BRIEF_WAIT_MS = 500
-"""The wait of the call after a subscription has ended. The cause may be new partitions, which this node learns of later
-than the leader."""
+"""The wait of the call after a subscription has ended. It asks only that partition, although the topic may have gained
+others."""
 
 CallReceive = Callable[[ReceiveRequest, int, GroupId | None], Awaitable[ReceiveResponse]]
 """Makes a Receive call that waits for some milliseconds at the leader of a Raft group."""
@@ -47,7 +47,7 @@ class _Subscriber:
         begun = link.begin(group, self._on_response)
         begun.subscribe.receive.CopyFrom(request)
         begun.subscribe.first_lease = first_lease
-        self._link = link
+        self.link = link
         self._id = begun.id
         self.credit = Credit(0, 0, 0)
         """What the leader has left, including the messages that are on their way."""
@@ -62,7 +62,7 @@ class _Subscriber:
         left = self.credit
         if 2 * left.messages > credit.messages and 2 * self._bytes_left > WINDOW_BYTES and left[1:] == credit[1:]:
             return
-        more = self._link.follow_up(self._id).credit
+        more = self.link.follow_up(self._id).credit
         more.messages = max(0, credit.messages - left.messages)
         more.bytes = WINDOW_BYTES - self._bytes_left
         more.worker_weight = credit.weight
@@ -72,7 +72,7 @@ class _Subscriber:
 
     def cancel(self) -> None:
         if not self.has_ended:
-            self._link.follow_up(self._id).cancel = True
+            self.link.follow_up(self._id).cancel = True
 
     def wait(self) -> asyncio.Future[None]:
         """Return a future for the next response, or the next call of ``wake``."""
@@ -109,12 +109,14 @@ class Feed:
         sole_group: Callable[[], GroupId | None],
         find_link: Callable[[GroupId], Link | None],
         call: CallReceive,
+        on_push: Callable[[], None],
     ) -> None:
         request.attempt_id = secrets.token_hex(8)
         self._request = request
         self._sole_group = sole_group
         self._find_link = find_link
         self._call = call
+        self._on_push = on_push
         self._next_lease = 0
         self._subscriber: _Subscriber | None = None
         self._next = _Next.FETCH
@@ -138,8 +140,8 @@ class Feed:
         subscriber = self._subscriber
         if subscriber is None:
             return [await self._fetch(credit, wait_ms)]
-        if not wait_ms:
-            return await self.revoke() or [await self._fetch(credit, 0)]
+        if not (wait_ms and subscriber.link.has_memory()):
+            return await self.revoke() or [await self._fetch(credit, wait_ms)]
         if not (subscriber.pushed or subscriber.has_ended):
             subscriber.top_up(credit)
             await subscriber.wait()
@@ -175,6 +177,7 @@ class Feed:
         if pushed := subscriber.pushed:
             subscriber.pushed = []
             self._next_lease += len(pushed)
+            self._on_push()
             return pushed
         if subscriber.has_ended:
             self.close()
@@ -183,7 +186,8 @@ class Feed:
         return []
 
     async def _fetch(self, credit: Credit, wait_ms: int) -> ReceiveResponse:
-        if self._next is _Next.FETCH_BRIEFLY:
+        follows_subscription = self._next is _Next.FETCH_BRIEFLY
+        if follows_subscription:
             wait_ms = min(wait_ms, BRIEF_WAIT_MS)
         request = ReceiveRequest()
         request.CopyFrom(self._request)
@@ -191,7 +195,7 @@ class Feed:
         request.max_wait.FromMilliseconds(wait_ms)
         if self._has_backlog:  # A backlog of large messages must shrink as fast as publishers can add to it.
             request.max_bytes = BYTES_MAX
-        if (group := self._sole_group()) is None:
+        if (group := self._sole_group()) is None and not follows_subscription:
             request.ClearField("attempt_id")
         else:
             request.partition = 0

@@ -16,6 +16,7 @@ from raftmq.errors import RaftmqError
 from raftmq.internal.v1.queue_links_pb2 import LinkAppend, LinkCredit, LinkRequest, LinkRequests, LinkResponses
 from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queue_links.frames import FrameWriter
 from raftmq.node.broker.queue_links.lingering_acks import LINGER_MAX_MS, LingeringAcks
@@ -81,7 +82,7 @@ class ServedLink:
             elif kind == "subscribe":
                 self._subscribe(request)
             elif kind is None:
-                self.decline(request.id)
+                self._answer_probe(request.id)
             elif (pusher := self.pushers.get(request.id)) is None:
                 pass  # The subscription has ended, and its last response is on the way.
             elif kind == "credit":
@@ -96,6 +97,12 @@ class ServedLink:
     def decline(self, number: int) -> None:
         self.writer.frame().responses.add(id=number, declined=True)
 
+    def _answer_probe(self, number: int) -> None:
+        """Also end the idle subscriptions whose topic has changed, which no event may have told them."""
+        self.decline(number)
+        for pusher in list(self.pushers.values()):
+            pusher.cancel_unless_served()
+
     def _append(self, number: int, request: LinkAppend) -> None:
         done = partial(self._on_appended, number)
         try:
@@ -109,10 +116,12 @@ class ServedLink:
             done(error)
 
     def _on_appended(self, number: int, result: Ack | RaftmqError) -> None:
-        if isinstance(result, RaftmqError):
-            self.writer.frame().responses.add(id=number, error=grpc_status.to_message(result))
-        else:
+        if not isinstance(result, RaftmqError):
             self.writer.frame().responses.add(id=number, appended=True)
+        elif may_route_again(result, reads=False):
+            self.decline(number)
+        else:
+            self.writer.frame().responses.add(id=number, error=grpc_status.to_message(result))
 
     def _acknowledge(self, number: int, request: queue_pb2.AckRequest) -> None:
         server = self._server
@@ -180,34 +189,34 @@ class _Pusher:
         link.readers.note_reader_joined(self._topic)
 
     def add_credit(self, credit: LinkCredit) -> None:
-        if self._subscription.state is State.NO_CREDIT and not self._is_served():
-            self.cancel()
+        if self._subscription.state is State.NO_CREDIT:
+            self.cancel_unless_served()
         self._bytes_left += credit.bytes
         self._subscription.add_credit(Credit(credit.messages, credit.worker_weight or 1, credit.worker_priority))
 
     def cancel(self) -> None:
-        self._subscription.cancel()
-        self._link.decline(self._id)
-        self._forget()
+        self._end(has_left_a_lease=self._subscription.cancel())
+
+    def cancel_unless_served(self) -> None:
+        if not self._is_served():
+            self.cancel()
 
     def _is_served(self) -> bool:
-        """Return whether the subscription may begin a call. Only a call that waits is ended by such changes."""
+        """Return whether the leadership and the topic still allow this subscription."""
         return not self._group.leader.is_closed and self._may_go_on()
 
     def _push(self) -> None:
         subscription = self._subscription
         if subscription.state is State.ENDED:
             return
-        if (leased := subscription.take()) is None:
+        if (leased := subscription.take()) is None or not self._is_served():
             self.cancel()
             return
         writer = self._link.writer
-        may_push = writer.has_room and self._is_served()
-        deliveries = may_push and cached_deliveries(self._group.driver.records, leased.granted, self._bytes_left)
+        deliveries = writer.has_room and cached_deliveries(self._group.driver.records, leased.granted, self._bytes_left)
         if not deliveries:
             subscription.leave_lease()
-            writer.frame().responses.add(id=self._id, lease_waits=True)
-            self._forget()
+            self._end(has_left_a_lease=True)
             return
         pushed = writer.frame().responses.add(id=self._id).pushed
         pushed.ready = self._group.leader.ready
@@ -217,6 +226,10 @@ class _Pusher:
         self._bytes_left -= size
         subscription.advance(len(deliveries))
 
-    def _forget(self) -> None:
+    def _end(self, *, has_left_a_lease: bool) -> None:
+        if has_left_a_lease:
+            self._link.writer.frame().responses.add(id=self._id, lease_waits=True)
+        else:
+            self._link.decline(self._id)
         del self._link.pushers[self._id]
         self._link.readers.note_reader_left(self._topic)

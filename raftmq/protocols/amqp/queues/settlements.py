@@ -25,6 +25,8 @@ from raftmq.protocols.amqp.shared_state import OperationCounter, retry_while
 
 RETURNED_MAX = 500
 """Messages that one call requeues or rejects. That is much more work for the replicas than an acknowledgement."""
+LINGERING_MAX = 2_000
+"""A leader recognizes a repeated acknowledgement only among its last 4,096 settled leases."""
 
 _token_of = attrgetter("token")
 
@@ -67,7 +69,8 @@ class Settlements:
         if messages is None or self._is_call_due:
             return
         done = partial(self._on_acks_answered, messages[0])
-        if len(messages) <= TOKENS_MAX and self._source.begin_acks(list(map(_token_of, messages)), done):
+        has_room = sum(map(len, self._lingering.values()), len(messages)) <= LINGERING_MAX
+        if has_room and self._source.begin_acks(list(map(_token_of, messages)), done):
             self._lingering[messages[0]] = self._pending.pop(Settlement.ACK)
         else:
             self._send_with_calls()

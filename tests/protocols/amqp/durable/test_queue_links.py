@@ -11,13 +11,17 @@ from pamqp.commands import Basic
 
 from raftmq.common import rpc_methods
 from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.mirror.destination import Destination
 from raftmq.node.broker.queue_links import client
 from raftmq.node.broker.queue_links.feed import WINDOW_BYTES
 from raftmq.node.broker.queue_links.server import ServedLink
 from raftmq.node.client_context import ClientContext
+from raftmq.node.queues.pending_receives import REMEMBERED_MS
+from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.world.network import CutMode
+from raftmq.v1 import mirrors_pb2
 from tests.support.protocols.simulated import NODES, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -305,5 +309,140 @@ def test_acknowledgement_shares_the_entry_of_the_next_lease_of_a_backlog(cluster
                 amqp.send(Basic.Ack((await amqp.delivery()).tag))
             assert await amqp.count("jobs") == 0
             assert leader_of(cluster)[1].node.last_index - first_index <= count + 3
+
+    cluster.run(scenario())
+
+
+async def collect(consumer, count):
+    """Return the start of each body, whether it was redelivered, and after how many seconds it came."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    seen = []
+    for _ in range(count):
+        delivery = await consumer.delivery()
+        consumer.send(Basic.Ack(delivery.tag))
+        seen.append((delivery.body[:6], delivery.method.redelivered, round(loop.time() - began)))
+    return seen
+
+
+def test_large_message_is_collected_at_once_after_two_idle_minutes(cluster):
+    async def scenario():
+        _, far, third = await declare(cluster)
+        async with cluster.amqp(third) as publisher, cluster.amqp(far) as consumer:
+            await subscribe(publisher, consumer)
+            await asyncio.sleep(REMEMBERED_MS / 1000 + 5)
+            await publisher.publish("jobs", b"first!" + b"x" * 300_000)
+            await publisher.publish("jobs", b"second")
+            assert await collect(consumer, 2) == [(b"first!", False, 0), (b"second", False, 0)]
+
+    cluster.run(scenario(), 300)
+
+
+def test_standby_takes_over_in_order_after_many_leases(cluster, monkeypatch):
+    """The limit is lowered from 1,024 only to save CPU time."""
+    monkeypatch.setattr("raftmq.node.queues.pending_receives.REMEMBERED_MAX", 16)
+
+    async def scenario():
+        leader, far, third = await declare(cluster, x_single_active_consumer=True)
+        async with cluster.amqp(leader) as publisher, cluster.amqp(far) as active, cluster.amqp(third) as standby:
+            await subscribe(publisher, active)
+            await standby.consume("jobs", 10)
+            await asyncio.sleep(22)
+            for _ in range(20):
+                await pass_one(publisher, active)
+            await asyncio.sleep(11)
+            await publisher.publish("jobs", b"first")
+            await active.delivery()
+            await active.close()
+            await publisher.publish("jobs", b"second")
+            assert await collect(standby, 2) == [(b"first", True, 0), (b"second", False, 0)]
+
+    cluster.run(scenario(), 300)
+
+
+def test_new_partitions_strand_no_lease(cluster):
+    async def scenario():
+        async with cluster.grpc() as grpc, cluster.amqp(1) as publisher, cluster.amqp(2) as consumer:
+            await grpc.admin.create_topic("jobs", partitions=1)
+            await subscribe(publisher, consumer, 200)
+
+            async def publish():
+                for number in range(60):
+                    publisher.begin_publish("jobs", b"%d" % number, "")
+                    await asyncio.sleep(0.001)
+                await publisher.until_confirmed()
+
+            publishing = asyncio.create_task(publish())
+            await asyncio.sleep(0.015)
+            await grpc.admin.alter_topic("jobs", partitions=2)
+            seen = await collect(consumer, 60)
+            await publishing
+            assert [delivery for delivery in seen if delivery[1]] == []
+
+    cluster.run(scenario())
+
+
+def test_late_frames_of_a_closed_link_release_no_delivered_message(cluster):
+    async def scenario():
+        leader, far, third = await declare(cluster)
+        async with cluster.amqp(leader) as publisher, cluster.amqp(far) as consumer, cluster.amqp(third) as other:
+            await subscribe(publisher, consumer, 1)
+            await publisher.publish("jobs", b"first")
+            first = await consumer.delivery()
+            await publisher.publish("jobs", b"second")
+            served = cluster.sim.nodes[leader].node_core.link_server._duplexes[far].receiver
+            on_message, on_closed, held = served.on_message, served.on_closed, []
+            served.on_message, served.on_closed = held.append, lambda: None  # The connection stalls.
+            consumer.send(Basic.Ack(first.tag))
+            await asyncio.sleep(0.2)
+            link = cluster.sim.nodes[far].node_core.queue_links._links[leader]
+            cluster.sim.nodes[far].process.post(link._duplex.close)  # ForwardChannel.reconnect does this.
+            assert (await consumer.delivery()).body == b"second"
+
+            def resume():
+                for message in held:
+                    on_message(message)
+                on_closed()
+
+            cluster.sim.nodes[leader].process.post(resume)
+            await asyncio.sleep(0.5)
+            stolen = await other.get("jobs")
+            assert stolen is None, (stolen.body, stolen.method.redelivered)
+
+    cluster.run(scenario())
+
+
+def test_demoted_topic_leases_nothing(cluster):
+    async def scenario():
+        _, far, third = await declare(cluster)
+        async with cluster.grpc() as grpc, cluster.amqp(third) as publisher, cluster.amqp(far) as consumer:
+            await publisher.publish("jobs", b"held")
+            held = await publisher.get("jobs", no_ack=False)
+            await subscribe(publisher, consumer)
+            topic_id = cluster.sim.node_cores[0].controller.image.topics["jobs"].topic_id
+            request = mirrors_pb2.DemoteTopicRequest(topic="jobs", topic_id=topic_id, mirror_source="other", epoch=1)
+            await Destination(grpc).read(rpc_methods.DEMOTE_TOPIC, request)
+            await asyncio.sleep(15)
+            publisher.send(Basic.Nack(held.tag, requeue=True))
+            await asyncio.sleep(2)
+            assert state_of(cluster).leases.outstanding == 0
+
+    cluster.run(scenario())
+
+
+def test_node_without_spare_memory_takes_its_credit_back(cluster, calls):
+    async def scenario():
+        _, far, third = await declare(cluster)
+        async with cluster.amqp(third) as publisher, cluster.amqp(far) as consumer:
+            await subscribe(publisher, consumer)
+            budget = cluster.sim.nodes[far].core.local_partitions.budget
+            budget.take(budget.allowed_bytes * 2 // 3, Purpose.RESPONSES)
+            await pass_one(publisher, consumer)
+            await asyncio.sleep(0.1)
+            calls.clear()
+            for _ in range(3):
+                await pass_one(publisher, consumer)
+            await asyncio.sleep(0.1)
+            assert calls[rpc_methods.RECEIVE] == 3
 
     cluster.run(scenario())
