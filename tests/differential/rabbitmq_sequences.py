@@ -194,7 +194,8 @@ class Generator:
                 arguments["x-overflow"] = rng.choice(policies)
             elif name != self._dead and self._chance(0.5):
                 arguments["x-overflow"] = "reject-publish-dlx"
-        if kind == "durable" and _drops_head(arguments):  # Documented: it drops its oldest message, of any priority.
+        # Documented: a durable queue drops its oldest message, of any priority.
+        if kind in ("durable", "auto_delete") and _drops_head(arguments):
             arguments.pop("x-max-priority", None)
         if name == self._a and self._chance(0.7):
             by_name = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._dead}
