@@ -36,6 +36,7 @@ DISTRIBUTIONS = {
 OPTIONAL = {
     ("raftmq.client.net.login", "raftmq.common.auth.certificate_login"),
     ("raftmq.client.tracing", "opentelemetry"),
+    ("raftmq.client.values", "pydantic"),
     ("raftmq.common.tls.client", "raftmq.common.tls.certificates"),
     ("raftmq.core.records.compression", "raftmq.core.records.zstd_zstandard"),
 }

@@ -99,6 +99,7 @@ from raftmq.client.types import (
     ServerDescription,
     TopicDescription,
 )
+from raftmq.client.verdicts import DeadLetter, InvalidValue, Retry
 from raftmq.common.tls import Tls
 
 if TYPE_CHECKING:
@@ -138,6 +139,7 @@ __all__ = [
     "ConsumedRecord",
     "Consumer",
     "ConsumerDescription",
+    "DeadLetter",
     "Dropped",
     "ExchangeDescription",
     "Exchanges",
@@ -151,6 +153,7 @@ __all__ = [
     "GroupRecovery",
     "GroupSummary",
     "Groups",
+    "InvalidValue",
     "Isolation",
     "Monitoring",
     "MoveBackResult",
@@ -186,6 +189,7 @@ __all__ = [
     "Redriven",
     "ReplicaDescription",
     "Requester",
+    "Retry",
     "RetryPolicy",
     "RouteDescription",
     "RouteStep",

@@ -43,6 +43,7 @@ from raftmq.client.queues.receive_calls import WorkerSettings
 from raftmq.client.queues.traced import TracedWorker
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy, may_retry_read
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing
 from raftmq.client.transactions.known_ids import KnownIds
 from raftmq.client.transactions.manager import (
@@ -51,11 +52,14 @@ from raftmq.client.transactions.manager import (
     TransactionSettings,
 )
 from raftmq.client.transactions.transaction import Transaction
-from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets
+from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets, Value
+from raftmq.client.values import UNTYPED, codec_for
 from raftmq.common.tls import Tls
 from raftmq.errors import InvalidArgument, NotReady, RaftmqError, TlsFailed, Unavailable, WrongPort
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from raftmq.common.tls.client import Credentials
 
 DEFAULT_IN_FLIGHT = 8
@@ -67,7 +71,7 @@ _CLIENT_ID = re.compile(r"[!-~]{0,128}")
 def connect(
     addresses: str | Sequence[str],
     *,
-    connect_timeout_ms: int = 10_000,
+    connect_timeout_ms: Duration = 10_000,
     retry: RetryPolicy | None = None,
     address_map: AddressMap | None = None,
     client_id: str = "",
@@ -112,7 +116,7 @@ def connect(
     open_objects = OpenObjects(outlives_loop=True)
     return Client(
         addresses,
-        connect_timeout_ms=connect_timeout_ms,
+        connect_timeout_ms=to_ms(connect_timeout_ms),
         retry=retry,
         address_map=address_map,
         pool=pool,
@@ -182,7 +186,7 @@ class Client(PublishingClient):
         partitions: Sequence[int] | None = None,
         *,
         appended_at: datetime | None = None,
-        timeout_ms: int = 15_000,
+        timeout_ms: Duration = 15_000,
     ) -> tuple[PartitionOffsets, ...]:
         """Return the offset bounds of a topic's partitions, sorted by number. None selects all partitions.
 
@@ -193,27 +197,30 @@ class Client(PublishingClient):
         """
         description = await self._metadata.topic(topic)
         wanted = [p.partition for p in description.partitions] if partitions is None else sorted(set(partitions))
-        bounds = await list_offsets(self._router, topic, wanted, appended_at=appended_at, timeout_ms=timeout_ms)
+        bounds = await list_offsets(self._router, topic, wanted, appended_at=appended_at, timeout_ms=to_ms(timeout_ms))
         return tuple(bounds[partition] for partition in wanted)
 
-    def producer(
+    def producer[V = Value](
         self,
         topic: str,
         *,
+        value: TypeForm[V] = UNTYPED,
         acks: Acks = Acks.ALL,
         idempotent: bool | None = None,
         compression: Literal["none", "zstd", "lz4"] = "none",
-        linger_ms: float = 5,
+        linger_ms: float | Duration = 5,
         max_batch_bytes: int = 256 * 1024,
         max_batch_records: int = 10_000,
         max_in_flight: int | None = None,
         buffer_bytes: int = 64 * 1024 * 1024,
-        delivery_timeout_ms: int = 120_000,
-        request_timeout_ms: int = 5_000,
+        delivery_timeout_ms: Duration = 120_000,
+        request_timeout_ms: Duration = 5_000,
         stream: bool | None = None,
-    ) -> Producer:
+    ) -> Producer[V]:
         """Create a producer for one topic. See `Producer`.
 
+        - value: the type of the values, such as a dataclass, a pydantic model, a protobuf message or ``list[int]``. A
+          value of another type is rejected, except for bytes, which count as encoded already.
         - acks: when the leader acknowledges a batch.
         - idempotent: ensures that retries never store duplicates. It defaults to True with ALL and QUORUM, and is not
           available with LEADER and NONE. If False, a batch that may have been applied is not retried, and its error is
@@ -236,6 +243,9 @@ class Client(PublishingClient):
         Raises InvalidArgument, naming the parameter.
         """
         check_acks(acks)
+        linger_ms = to_ms(linger_ms)
+        delivery_timeout_ms = to_ms(delivery_timeout_ms)
+        request_timeout_ms = to_ms(request_timeout_ms)
         if idempotent is None:
             idempotent = acks in (Acks.ALL, Acks.QUORUM)
         if max_in_flight is None:
@@ -259,28 +269,43 @@ class Client(PublishingClient):
             compression=to_compression(compression),
             stream=stream,
         )
-        kind = TracedProducer if is_tracing() else Producer
-        return kind(topic, self._router, settings, buffer_bytes=buffer_bytes, open_objects=self._open_objects)
+        kind: type[Producer[V]] = TracedProducer if is_tracing() else Producer
+        return kind(
+            topic,
+            self._router,
+            settings,
+            buffer_bytes=buffer_bytes,
+            open_objects=self._open_objects,
+            codec=codec_for(value),
+        )
 
     @overload
-    def consumer(
+    def consumer[V = bytes | None](
         self,
         topic: str,
         *,
+        value: TypeForm[V] = UNTYPED,
         start: Start | None = None,
         partitions: Sequence[int] | None = None,
         until: Until | None = None,
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 30_000,
+        max_wait_ms: Duration = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
-        unavailable_timeout_ms: int = 120_000,
+        unavailable_timeout_ms: Duration = 120_000,
         rack: str = "",
-    ) -> Consumer: ...
+    ) -> Consumer[V]: ...
 
     @overload
-    def consumer(self, topic: str | Sequence[str], *, group: str, **options: Unpack[GroupOptions]) -> GroupConsumer: ...
+    def consumer[V = bytes | None](
+        self,
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        value: TypeForm[V] = UNTYPED,
+        **options: Unpack[GroupOptions],
+    ) -> GroupConsumer[V]: ...
 
     def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
         """Create a standalone consumer (see `topic_consumer`) or, with `group`, a consumer group member (see
@@ -288,32 +313,42 @@ class Client(PublishingClient):
         """
         return self.topic_consumer(topic, **options) if group is None else self.group_consumer(topic, group, **options)
 
-    def group_consumer(self, topics: str | Sequence[str], group: str, **options: Unpack[GroupOptions]) -> GroupConsumer:
+    def group_consumer[V = bytes | None](
+        self,
+        topics: str | Sequence[str],
+        group: str,
+        *,
+        value: TypeForm[V] = UNTYPED,
+        **options: Unpack[GroupOptions],
+    ) -> GroupConsumer[V]:
         """Create a member of a consumer group, which shares the partitions of `topics` with the other members.
 
-        See `GroupConsumer` for the guarantees and `GroupOptions` for the options. Raises InvalidArgument, naming the
-        parameter.
+        See `GroupConsumer` for the guarantees and `GroupOptions` for the options. `value` is the same as for
+        `topic_consumer`. Raises InvalidArgument, naming the parameter.
         """
         names = (topics,) if isinstance(topics, str) else tuple(topics)
-        return group_consumer(self._router, self._open_objects, names, group, **options)
+        return group_consumer(self._router, self._open_objects, names, group, codec_for(value), **options)
 
-    def topic_consumer(
+    def topic_consumer[V = bytes | None](
         self,
         topic: str,
         *,
+        value: TypeForm[V] = UNTYPED,
         start: Start | None = None,
         partitions: Sequence[int] | None = None,
         until: Until | None = None,
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 30_000,
+        max_wait_ms: Duration = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
-        unavailable_timeout_ms: int = 120_000,
+        unavailable_timeout_ms: Duration = 120_000,
         rack: str = "",
-    ) -> Consumer:
+    ) -> Consumer[V]:
         """Create a standalone consumer for one topic. See `Consumer`.
 
+        - value: the type to parse values as; see `producer`. If a record does not parse, reading its ``value`` raises
+          InvalidValue.
         - start: "earliest", "latest", an offset for all partitions, an offset per partition, or a datetime with a time
           zone, which selects the first record appended at or after it. It is required, because any default would skip
           or repeat records.
@@ -339,9 +374,16 @@ class Client(PublishingClient):
         if until is not None:
             check_place(until, ("high_watermark",), "until")
         settings = FetchSettings(
-            max_bytes, max_wait_ms, isolation, prefetch_bytes, unavailable_timeout_ms, on_trimmed, rack
+            max_bytes,
+            to_ms(max_wait_ms),
+            isolation,
+            prefetch_bytes,
+            to_ms(unavailable_timeout_ms),
+            on_trimmed,
+            rack,
+            codec_for(value),
         )
-        kind = TracedConsumer if is_tracing() else Consumer
+        kind: type[Consumer[V]] = TracedConsumer if is_tracing() else Consumer
         return kind(topic, self._router, settings, partitions=partitions, start=start, until=until)
 
     @overload
@@ -368,7 +410,7 @@ class Client(PublishingClient):
         *,
         key: Callable[[bytes], Any] = bytes,
         value: Callable[[bytes], Any] = bytes,
-        unavailable_timeout_ms: int = 120_000,
+        unavailable_timeout_ms: Duration = 120_000,
         rack: str = "",
     ) -> Any:
         """Create a mapping that stays up to date with the latest value of each key in a topic. See `Table`.
@@ -382,26 +424,29 @@ class Client(PublishingClient):
 
         Raises InvalidArgument, naming the parameter.
         """
-        settings = FetchSettings(unavailable_timeout_ms=unavailable_timeout_ms, rack=rack)
+        settings = FetchSettings(unavailable_timeout_ms=to_ms(unavailable_timeout_ms), rack=rack)
         return Table(topic, self._router, settings, key, value)
 
-    def queue(
+    def queue[V = bytes | None](
         self,
         topic: str,
         group: str,
         *,
+        value: TypeForm[V] = UNTYPED,
         worker: str = "",
-        lease_ms: int | None = None,
+        lease_ms: Duration | None = None,
         prefetch: int | None = None,
         max_bytes: int = 1024 * 1024,
         partitions: Sequence[int] | None = None,
-        unavailable_timeout_ms: int = 120_000,
+        unavailable_timeout_ms: Duration = 120_000,
         key_run_max: int = 1,
         create_group: bool = True,
-    ) -> QueueWorker:
+    ) -> QueueWorker[V]:
         """Create a consumer for a work queue (queue group), which is created with default settings if it is missing.
         See `QueueWorker`.
 
+        - value: the type to parse values as; see `producer`. A message that does not parse becomes a dead letter at
+          once, and the application does not get it.
         - worker: the name that operators see. By default, it is generated from the host name and process id.
         - lease_ms: the time limit for processing a message, 100 ms to 12 h. With None, leases are extended for as long
           as processing takes, and the messages of a dead worker are redelivered after the group's lease time.
@@ -417,6 +462,8 @@ class Client(PublishingClient):
 
         Raises InvalidArgument, naming the parameter.
         """
+        lease_ms = to_ms(lease_ms)
+        unavailable_timeout_ms = to_ms(unavailable_timeout_ms)
         in_range(1, KEY_RUN_MAX, key_run_max=key_run_max)
         if prefetch is not None:
             in_range(1, 10_000, prefetch=prefetch)
@@ -426,17 +473,25 @@ class Client(PublishingClient):
             in_range(LEASE_MS_MIN, LEASE_MS_MAX, lease_ms=lease_ms)
         chosen = None if partitions is None else tuple(dict.fromkeys(partitions))
         settings = WorkerSettings(
-            worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms, key_run_max, create_group
+            worker,
+            lease_ms,
+            prefetch,
+            max_bytes,
+            chosen,
+            unavailable_timeout_ms,
+            key_run_max,
+            create_group,
+            codec_for(value),
         )
-        kind = TracedWorker if is_tracing() else QueueWorker
+        kind: type[QueueWorker[V]] = TracedWorker if is_tracing() else QueueWorker
         return kind(self._router, topic, group, settings, self._open_objects)
 
     def transaction(
         self,
         id: str,
-        consumer: GroupConsumer | None = None,
+        consumer: GroupConsumer[Any] | None = None,
         *,
-        timeout_ms: int = 60_000,
+        timeout_ms: Duration = 60_000,
         compression: Literal["none", "zstd", "lz4"] = "none",
     ) -> Transaction:
         """Create a transaction, which commits records, offsets and acknowledgements atomically. See `Transaction`.
@@ -457,6 +512,7 @@ class Client(PublishingClient):
             raise InvalidArgument(f"the transactional id must be a non-empty string, not {id!r}", field="id")
         if consumer is not None and not isinstance(consumer, GroupConsumer):
             raise InvalidArgument(f"consumer must be a GroupConsumer, not {consumer!r}", field="consumer")
+        timeout_ms = to_ms(timeout_ms)
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
         settings = TransactionSettings(timeout_ms, to_compression(compression))
         return Transaction(self._transactional_ids.manager(id), settings, consumer)

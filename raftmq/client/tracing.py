@@ -17,7 +17,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from raftmq.client.types import ConsumedBatch, Headers, NewRecord
+from raftmq.client.types import ConsumedBatch, HeaderPairs, Headers, NewRecord
+from raftmq.client.values import header_pairs
 from raftmq.core.records.batch import RECORD_HEADERS_MAX
 from raftmq.errors import RaftmqError
 from raftmq.version import __version__
@@ -84,15 +85,15 @@ class Tracing:
         )
         return is_unset and not self.context.get_current()
 
-    def _current_work(self) -> tuple[object, Headers] | None:
+    def _current_work(self) -> tuple[object, HeaderPairs] | None:
         """Return the records that the application is currently processing and the trace headers of their processing
         span, or None.
         """
-        return cast("tuple[object, Headers] | None", self.context.get_value(self._work_context_key))
+        return cast("tuple[object, HeaderPairs] | None", self.context.get_value(self._work_context_key))
 
     # -- headers
 
-    def work_headers(self) -> Headers:
+    def work_headers(self) -> HeaderPairs:
         """Return the trace headers of the span in which a message is being processed, ignoring spans started inside it.
 
         If no message is being processed, return the headers of the current context.
@@ -100,13 +101,13 @@ class Tracing:
         work = self._current_work()
         return self.headers() if work is None else work[1]
 
-    def headers(self, context: Context | None = None) -> Headers:
+    def headers(self, context: Context | None = None) -> HeaderPairs:
         """Return the headers that propagate `context`, or the current context if it is None."""
         carrier: dict[str, str] = {}
         self._propagate.inject(carrier, context)
         return tuple((name, value.encode()) for name, value in carrier.items())
 
-    def extracted(self, headers: Headers) -> Context:
+    def extracted(self, headers: HeaderPairs) -> Context:
         """Return the current context, extended with the trace context in `headers`."""
         carrier = {name: value.decode(errors="replace") for name, value in headers}
         return self._propagate.extract(carrier)
@@ -227,26 +228,24 @@ def record_attributes(topic: str, partition: int, offset: int) -> dict[str, Any]
     return {"messaging.message.id": f"{topic}/{partition}@{offset}", "messaging.raftmq.message.offset": offset}
 
 
-def append_trace_headers(headers: Headers, more: Headers) -> Headers:
+def append_trace_headers(headers: Headers, more: HeaderPairs) -> HeaderPairs:
     """Append the trace headers `more` to a record's `headers`, unless a name clashes or there would be too many."""
-    try:
-        names = {name for name, _ in headers}
-    except TypeError, ValueError:
-        return headers  # encoding them raises the error
+    headers = header_pairs(headers)
+    names = {name for name, _ in headers}
     if names.intersection(name for name, _ in more) or len(headers) + len(more) > RECORD_HEADERS_MAX:
         return headers
     return (*headers, *more)
 
 
-def with_context(headers: Headers) -> Headers:
+def with_context(headers: Headers) -> HeaderPairs:
     """Return `headers` plus the trace headers of the current context. Repeated calls in one context add the same
     headers.
     """
     tracing = find()
-    return headers if tracing is None else append_trace_headers(headers, tracing.headers())
+    return header_pairs(headers) if tracing is None else append_trace_headers(headers, tracing.headers())
 
 
-def with_headers(records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
+def with_headers(records: Sequence[NewRecord], more: HeaderPairs) -> Sequence[NewRecord]:
     """Return the records with `more` headers. Anything that is not a record is left for the encoder to reject."""
     return [
         record._replace(headers=append_trace_headers(record.headers, more)) if isinstance(record, NewRecord) else record
@@ -264,7 +263,7 @@ def with_work(records: Sequence[NewRecord]) -> Sequence[NewRecord]:
     return with_headers(records, headers) if headers else records
 
 
-def processing(work: Received | ConsumedBatch, group: str = "") -> AbstractContextManager[object]:
+def processing(work: Received | ConsumedBatch[Any], group: str = "") -> AbstractContextManager[object]:
     """Return a context manager that traces the processing of a record, batch or queue message, if tracing is
     enabled.
     """

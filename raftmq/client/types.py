@@ -6,13 +6,16 @@ frozen dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
 from itertools import repeat
-from typing import Any, NamedTuple, cast
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast
 
+from google.protobuf.message import Message
+
+from raftmq.client.times import Duration, Time
 from raftmq.health.types import ClusterDescription as ClusterDescription
 from raftmq.health.types import ClusterNodeDescription as ClusterNodeDescription
 from raftmq.health.types import ClusterVersion as ClusterVersion
@@ -33,7 +36,37 @@ from raftmq.health.types import UserLoad as UserLoad
 from raftmq.health.types import VersionHold as VersionHold
 from raftmq.v1 import types_pb2
 
-Headers = Sequence[tuple[str, bytes]]
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _PydanticModel(Protocol):
+    def model_dump_json(self) -> str: ...
+
+
+type Value = bytes | str | _Dataclass | _PydanticModel | Message | None
+"""What can be sent without naming a type."""
+type Key = bytes | str | None
+type Headers = Mapping[str, bytes | str] | Sequence[tuple[str, bytes | str]]
+type HeaderPairs = Sequence[tuple[str, bytes]]
+"""Headers as they are stored."""
+
+# Type checkers do not infer that a named tuple is covariant.
+Sent = TypeVar("Sent", covariant=True, default=Value)
+Read = TypeVar("Read", covariant=True, default=bytes | None)
+
+MESSAGE_ID = "message-id"
+"""The header that holds a record's id. AMQP clients see it as the property ``message_id``."""
+
+
+def first_header(headers: HeaderPairs, name: str) -> bytes | None:
+    return next((value for header_name, value in headers if header_name == name), None)
+
+
+def id_in(headers: HeaderPairs) -> str | None:
+    found = first_header(headers, MESSAGE_ID)
+    return None if found is None else found.decode(errors="backslashreplace")
 
 
 def make_rows[Row: tuple[Any, ...]](kind: type[Row], *columns: Iterable[Any]) -> Iterator[Row]:
@@ -72,19 +105,21 @@ class Isolation(Enum):
     READ_COMMITTED = types_pb2.ISOLATION_LEVEL_READ_COMMITTED
 
 
-class NewRecord(NamedTuple):
+class NewRecord(NamedTuple, Generic[Sent]):
     """A record to send. An empty key or value is different from ``None``."""
 
-    value: bytes | None
-    key: bytes | None = None
+    value: Sent
+    key: Key = None
     headers: Headers = ()
-    timestamp_ms: int | None = None
-    """The timestamp in milliseconds since the Unix epoch, or None for no timestamp."""
-    deliver_at_ms: int = 0
-    expires_at_ms: int = 0
+    timestamp_ms: Time | None = None
+    """A datetime or milliseconds since the Unix epoch, or None for no timestamp."""
+    deliver_at_ms: Time = 0
+    expires_at_ms: Time = 0
     priority: int = 0
-    deliver_after_ms: int = 0
+    deliver_after_ms: Duration = 0
     """This field and the three before it apply only to queue groups. See `Producer.send`."""
+    id: str = ""
+    """The id by which `Client.send_once` deduplicates this record, up to 256 bytes. Readers get it as ``id``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,20 +194,26 @@ class RecordReceipt(NamedTuple):
         return self.batch.duplicate
 
 
-class ConsumedRecord(NamedTuple):
+class ConsumedRecord(NamedTuple, Generic[Read]):
     """A record that a consumer has read."""
 
     topic: str
     partition: int
     offset: int
     key: bytes | None
-    value: bytes | None
+    value: Read
+    """If the consumer has a type and the value does not parse, reading this raises InvalidValue."""
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None
     """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none. See `time_ms`."""
     append_time_ms: int
     """When the record was appended. For a record that was mirrored from raftmq, this is the time in the source."""
     leader_epoch: int
+
+    @property
+    def id(self) -> str | None:
+        """The id that the sender gave the record, or None. See `NewRecord`."""
+        return id_in(self.headers)
 
     @property
     def time_ms(self) -> int:
@@ -204,7 +245,7 @@ def record_class(topic_id: int) -> type[ConsumedRecord]:
 
 
 @dataclass(frozen=True, slots=True)
-class ConsumedBatch:
+class ConsumedBatch[V = bytes | None]:
     """A non-empty run of consecutive records from one partition.
 
     Small stored batches are joined, up to 1,000 records or about a second of the application's work.
@@ -212,7 +253,7 @@ class ConsumedBatch:
 
     topic: str
     partition: int
-    records: tuple[ConsumedRecord, ...]
+    records: tuple[ConsumedRecord[V], ...]
     next_offset: int
     """The offset at which to continue reading after the batch."""
     high_watermark: int

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -16,12 +17,15 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize(
     ("given", "field"),
     [
-        ({"value": "text"}, "value"),
+        ({"value": 7}, "value"),
+        ({"value": "\ud800"}, "value"),
         ({"value": {"a": 1}}, "value"),
-        ({"value": b"", "key": "customer-7"}, "key"),
         ({"value": b"", "key": 7}, "key"),
-        ({"value": b"", "headers": {"name": b""}}, "headers"),
-        ({"value": b"", "headers": [("name", "text")]}, "headers"),
+        ({"value": b"", "headers": {"name": 7}}, "headers"),
+        ({"value": b"", "headers": ("id", "42")}, "headers"),
+        ({"value": b"", "deliver_at_ms": timedelta(minutes=1)}, "deliver_at_ms"),
+        ({"value": b"", "deliver_after_ms": datetime.now(UTC)}, "deliver_after_ms"),
+        ({"value": b"", "expires_at_ms": datetime(2040, 1, 1)}, "expires_at_ms"),
         ({"value": b"", "deliver_at_ms": 1.5}, "deliver_at_ms"),
         ({"value": b"", "deliver_after_ms": 1.5}, "deliver_after_ms"),
         ({"value": b"", "deliver_at_ms": 1_797_897_600}, "deliver_at_ms"),
@@ -43,7 +47,9 @@ async def test_record_field_of_the_wrong_type_is_named_in_the_error(
             client.send_once("t", [record], message_id="m"),
             client.publish_batch("events", [record], routing_key="k"),
         ):
-            with pytest.raises(errors.InvalidArgument, match=r"must be|milliseconds are expected") as caught:
+            with pytest.raises(
+                errors.InvalidArgument, match=r"must be|must have a time zone|milliseconds are expected"
+            ) as caught:
                 await send
             assert caught.value.field == field
         assert producer.buffered_bytes == 0

@@ -9,6 +9,7 @@ from typing import Literal, cast, get_args
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import DEFAULT_TIMEOUT_MS, AdminApiBase
 from raftmq.client.types import BatchReceipt, Headers
+from raftmq.client.values import header_pairs
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.errors import InvalidArgument, RaftmqError
@@ -156,7 +157,7 @@ class Exchanges(AdminApiBase):
         topic: str = "",
         to_exchange: str = "",
         routing_key: str = "",
-        headers: Headers | Mapping[str, bytes] = (),
+        headers: Headers = (),
         match: HeaderMatchName = "all",
         label: str = "",
         brief: bool = False,
@@ -193,7 +194,7 @@ class Exchanges(AdminApiBase):
         topic: str = "",
         to_exchange: str = "",
         routing_key: str = "",
-        headers: Headers | Mapping[str, bytes] = (),
+        headers: Headers = (),
         match: HeaderMatchName = "all",
         label: str = "",
         brief: bool = False,
@@ -223,7 +224,7 @@ class Exchanges(AdminApiBase):
         exchange: str,
         *,
         routing_key: str = "",
-        headers: Headers | Mapping[str, bytes] = (),
+        headers: Headers = (),
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> RouteDescription:
         """Return where a record with this routing key and these headers would go, and why. Raises UnknownExchange."""
@@ -255,16 +256,15 @@ class Exchanges(AdminApiBase):
         return response
 
 
-def wire_headers(headers: Headers | Mapping[str, bytes]) -> list[types_pb2.Header]:
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
-    return [types_pb2.Header(name=name, value=value) for name, value in pairs]
+def wire_headers(headers: Headers) -> list[types_pb2.Header]:
+    return [types_pb2.Header(name=name, value=value) for name, value in header_pairs(headers)]
 
 
 def _build_binding(
     topic: str,
     to_exchange: str,
     routing_key: str,
-    headers: Headers | Mapping[str, bytes],
+    headers: Headers,
     match: HeaderMatchName,
     label: str,
 ) -> exchanges_pb2.Binding:

@@ -6,8 +6,8 @@ import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial, wraps
 from typing import (
+    TYPE_CHECKING,
     Any,
-    Concatenate,
     Literal,
     Self,
     Unpack,
@@ -16,8 +16,10 @@ from typing import (
 
 from raftmq.client.blocking.admin import WaitingParts, eager
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
-from raftmq.client.blocking.facade import Facade, waited
+from raftmq.client.blocking.facade import waited
 from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
+from raftmq.client.blocking.options import ProducerOptions as _ProducerOptions
+from raftmq.client.blocking.options import QueueOptions as _QueueOptions
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.table import WithTables
 from raftmq.client.blocking.transactions import BlockingTransaction
@@ -30,22 +32,12 @@ from raftmq.client.consuming.consumer import Start, Until
 from raftmq.client.consuming.group_options import GroupOptions as _GroupOptions
 from raftmq.client.consuming.membership import Partition
 from raftmq.client.queues.message import QueueMessage as QueueMessage
-from raftmq.client.types import Isolation
+from raftmq.client.times import Duration
+from raftmq.client.types import Isolation, Value
+from raftmq.client.values import UNTYPED
 
-
-def _blocking_factory[**P, Made: Facade[Any]](
-    method: Callable[Concatenate[Client, P], Any], facade: Callable[[LoopThread, Any], Made]
-) -> Callable[Concatenate[BlockingClient, P], Made]:
-    """Return a blocking method that calls the client's `method` and wraps the new object in `facade`."""
-
-    @wraps(method)
-    def call(client: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> Made:
-        async def make() -> Any:
-            return method(client._inner, *args, **kwargs)
-
-        return facade(client._thread, client._thread.run(make()))
-
-    return call
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 
 _CALLBACKS: tuple[Literal["on_assigned", "on_revoked", "on_lost"], ...] = ("on_assigned", "on_revoked", "on_lost")
@@ -68,10 +60,6 @@ def _wrap_in_own_thread(callback: RebalanceCallback) -> RebalanceCallback:
 class BlockingClient(WithTables):
     """A blocking connection to a cluster. Create it with `connect`, and use it in a ``with`` block."""
 
-    producer = _blocking_factory(Client.producer, BlockingProducer)
-    _reader = _blocking_factory(Client.topic_consumer, BlockingConsumer)
-    _member = _blocking_factory(Client.group_consumer, BlockingGroupConsumer)
-    queue = _blocking_factory(Client.queue, BlockingWorker)
     list_offsets = waited(Client.list_offsets)
     send_once = waited(Client.send_once)
     publish = waited(Client.publish)
@@ -96,36 +84,61 @@ class BlockingClient(WithTables):
         self.groups = eager(client.groups, "groups", self._thread)
         self.queues = eager(client.queues, "queues", self._thread)
 
+    def producer[V = Value](
+        self, topic: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[_ProducerOptions]
+    ) -> BlockingProducer[V]:
+        """Create a producer for one topic. See `Client.producer`."""
+        return BlockingProducer(self._thread, self._make(lambda: self._inner.producer(topic, value=value, **options)))
+
+    def queue[V = bytes | None](
+        self, topic: str, group: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[_QueueOptions]
+    ) -> BlockingWorker[V]:
+        """Create a consumer for a work queue. See `Client.queue`."""
+        return BlockingWorker(self._thread, self._make(lambda: self._inner.queue(topic, group, value=value, **options)))
+
     @overload
-    def consumer(
+    def consumer[V = bytes | None](
         self,
         topic: str,
         *,
+        value: TypeForm[V] = UNTYPED,
         start: Start | None = None,
         partitions: Sequence[int] | None = None,
         until: Until | None = None,
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 30_000,
+        max_wait_ms: Duration = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
-        unavailable_timeout_ms: int = 120_000,
+        unavailable_timeout_ms: Duration = 120_000,
         rack: str = "",
-    ) -> BlockingConsumer: ...
+    ) -> BlockingConsumer[V]: ...
 
     @overload
-    def consumer(
-        self, topic: str | Sequence[str], *, group: str, **options: Unpack[_GroupOptions]
-    ) -> BlockingGroupConsumer: ...
+    def consumer[V = bytes | None](
+        self,
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        value: TypeForm[V] = UNTYPED,
+        **options: Unpack[_GroupOptions],
+    ) -> BlockingGroupConsumer[V]: ...
 
     @wraps(Client.topic_consumer, assigned=())
     def consumer(self, topic: Any, *, group: str | None = None, **options: Any) -> Any:
         """Create a standalone consumer or, with `group`, a member of a consumer group. See `Client.consumer`."""
-        return self._reader(topic, **options) if group is None else self.group_consumer(topic, group, **options)
+        if group is not None:
+            return self.group_consumer(topic, group, **options)
+        return BlockingConsumer(self._thread, self._make(lambda: self._inner.topic_consumer(topic, **options)))
 
-    def group_consumer(
-        self, topics: str | Sequence[str], group: str, **options: Unpack[_GroupOptions]
-    ) -> BlockingGroupConsumer:
+    def group_consumer[V = bytes | None](
+        self,
+        topics: str | Sequence[str],
+        group: str,
+        *,
+        value: TypeForm[V] = UNTYPED,
+        **options: Unpack[_GroupOptions],
+    ) -> BlockingGroupConsumer[V]:
         """Create a member of a consumer group. See `Client.group_consumer`.
 
         The callbacks may make blocking calls to the consumer and the client, for example to commit.
@@ -134,20 +147,30 @@ class BlockingClient(WithTables):
             callback = options.get(name)
             if callback is not None:
                 options[name] = _wrap_in_own_thread(callback)
-        return self._member(topics, group, **options)
+        return BlockingGroupConsumer(
+            self._thread, self._make(lambda: self._inner.group_consumer(topics, group, value=value, **options))
+        )
 
     def transaction(
         self,
         id: str,
-        consumer: BlockingGroupConsumer | None = None,
+        consumer: BlockingGroupConsumer[Any] | None = None,
         *,
-        timeout_ms: int = 60_000,
+        timeout_ms: Duration = 60_000,
         compression: Literal["none", "zstd", "lz4"] = "none",
     ) -> BlockingTransaction:
         """Create a transaction for a ``with`` block. See `Client.transaction`."""
         inner: Any = getattr(consumer, "_inner", consumer)
         made = self._inner.transaction(id, inner, timeout_ms=timeout_ms, compression=compression)
         return BlockingTransaction(self._thread, made)
+
+    def _make[Made](self, factory: Callable[[], Made]) -> Made:
+        """Create an object of the asynchronous client on that client's thread."""
+
+        async def make() -> Made:
+            return factory()
+
+        return self._thread.run(make())
 
     @property
     def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:

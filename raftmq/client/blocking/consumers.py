@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import (
+    Any,
     Self,
 )
 
@@ -18,21 +19,21 @@ from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 
 
-class BlockingConsumer(Facade[Consumer]):
+class BlockingConsumer[V = bytes | None](Facade[Consumer[V]]):
     """The blocking version of `Consumer`. Iterate over it to get records."""
 
     _what = "consumer"
 
-    def __init__(self, thread: LoopThread, inner: Consumer) -> None:
+    def __init__(self, thread: LoopThread, inner: Consumer[V]) -> None:
         super().__init__(thread, inner)
         self._records = Waited(lambda: self._thread, self._fetch_records)
         self._batches = Waited(lambda: self._thread, self._fetch_batch)
 
-    async def _fetch_records(self) -> Sequence[ConsumedRecord]:
+    async def _fetch_records(self) -> Sequence[ConsumedRecord[V]]:
         batch = await self._inner.next_batch()
         return () if batch is None else batch.records
 
-    async def _fetch_batch(self) -> Sequence[ConsumedBatch]:
+    async def _fetch_batch(self) -> Sequence[ConsumedBatch[V]]:
         batch = await self._inner.next_batch()
         return () if batch is None else (batch,)
 
@@ -56,22 +57,22 @@ class BlockingConsumer(Facade[Consumer]):
         """
         return self._inner.trimmed(partition)
 
-    def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
+    def processing(self, work: ConsumedRecord[V] | ConsumedBatch[V]) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return self._inner.processing(work)
 
-    def __iter__(self) -> Iterator[ConsumedRecord]:
+    def __iter__(self) -> Iterator[ConsumedRecord[V]]:
         return self._records
 
-    def __next__(self) -> ConsumedRecord:
+    def __next__(self) -> ConsumedRecord[V]:
         return self._records.__next__()  # unlike `next`, this leaves Ctrl-C no moment in which to lose the record
 
-    def batches(self) -> Iterator[ConsumedBatch]:
+    def batches(self) -> Iterator[ConsumedBatch[V]]:
         """Iterate over batches instead of records, which is much cheaper per record. Do not mix the two iterations."""
         return self._batches
 
 
-class BlockingGroupConsumer(Facade[GroupConsumer]):
+class BlockingGroupConsumer[V = bytes | None](Facade[GroupConsumer[V]]):
     """The blocking version of `GroupConsumer`. Iteration ends when another thread closes the consumer.
 
     A record counts as processed once the application asks for the next one. Callbacks run on their own threads, and may
@@ -79,7 +80,7 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
     """
 
     _what = "consumer"
-    commit = waited(GroupConsumer.commit)
+    commit = waited(GroupConsumer[Any].commit)
 
     def close(self) -> None:
         """Close the consumer from any thread. The current record will be redelivered. See `GroupConsumer.close`."""
@@ -123,14 +124,14 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
         self._client_thread.check()
         self._client_thread.mailbox.post(self._inner.resume, *partitions)
 
-    def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
+    def processing(self, work: ConsumedRecord[V] | ConsumedBatch[V]) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return self._inner.processing(work)
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> ConsumedRecord:
+    def __next__(self) -> ConsumedRecord[V]:
         self._client_thread.check()
         inner = self._inner
         while (record := inner._take_record()) is None:
@@ -138,22 +139,22 @@ class BlockingGroupConsumer(Facade[GroupConsumer]):
                 raise StopIteration
         return record
 
-    def batches(self) -> Iterator[ConsumedBatch]:
+    def batches(self) -> Iterator[ConsumedBatch[V]]:
         """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
         iterations."""
         return _GroupBatches(self)
 
 
-class _GroupBatches:
+class _GroupBatches[V]:
     """The batches of a group consumer. Unlike a generator, it goes on after an error."""
 
-    def __init__(self, consumer: BlockingGroupConsumer) -> None:
+    def __init__(self, consumer: BlockingGroupConsumer[V]) -> None:
         self._consumer = consumer
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> ConsumedBatch:
+    def __next__(self) -> ConsumedBatch[V]:
         inner = self._consumer._inner
         while self._consumer._thread.run(inner._begin_batch_turn()):
             if (batch := inner._take_batch()) is not None:

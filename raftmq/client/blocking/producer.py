@@ -8,12 +8,13 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-from raftmq.client.blocking.facade import Facade, waited
+from raftmq.client.blocking.facade import Facade
 from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.blocking.receipts import CallbackReceiver, DeliveryCallback, DeliveryCallbacks, ThreadReceiptFuture
 from raftmq.client.producing.producer import UNSCHEDULED, Producer
 from raftmq.client.producing.receipts import ReceiptFuture, Unwatched
-from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
+from raftmq.client.times import Duration, Time
+from raftmq.client.types import BatchReceipt, Headers, Key, NewRecord, RecordReceipt, Value
 from raftmq.errors import Overloaded, RaftmqError
 
 POSTED_BYTES_MAX = 64 * 1024 * 1024
@@ -21,17 +22,15 @@ POSTED_BYTES_MAX = 64 * 1024 * 1024
 _UNWATCHED = Unwatched()
 
 
-class BlockingProducer(Facade[Producer]):
+class BlockingProducer[V = Value](Facade[Producer[V]]):
     """The blocking version of `Producer`. It adds `post`, which never blocks.
 
     `enqueue` and `enqueue_batch` return a ``concurrent.futures.Future``, whose callbacks must not block.
     """
 
     _what = "producer"
-    send = waited(Producer.send)
-    send_batch = waited(Producer.send_batch)
 
-    def __init__(self, thread: LoopThread, inner: Producer) -> None:
+    def __init__(self, thread: LoopThread, inner: Producer[V]) -> None:
         super().__init__(thread, inner)
         self._callbacks = DeliveryCallbacks(thread)
         self._wait_for_space = partial(wait_for_buffer_space, thread, inner)
@@ -45,17 +44,51 @@ class BlockingProducer(Facade[Producer]):
         """The total size of the records that are not yet acknowledged or failed."""
         return self._inner.buffered_bytes
 
-    def enqueue(
+    def send(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: V,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
+        priority: int = 0,
+    ) -> RecordReceipt:
+        """Append a record, and wait until it is acknowledged. See `Producer.send`."""
+        return self._thread.run(
+            self._inner.send(
+                value,
+                key,
+                partition,
+                headers,
+                timestamp_ms,
+                deliver_at_ms=deliver_at_ms,
+                deliver_after_ms=deliver_after_ms,
+                expires_at_ms=expires_at_ms,
+                priority=priority,
+            )
+        )
+
+    def send_batch(
+        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
+    ) -> BatchReceipt:
+        """Append records to one partition atomically, and wait until they are acknowledged."""
+        return self._thread.run(self._inner.send_batch(records, partition, expected_offset=expected_offset))
+
+    def enqueue(
+        self,
+        value: V,
+        key: Key = None,
+        partition: int | None = None,
+        headers: Headers = (),
+        timestamp_ms: Time | None = None,
+        *,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> Future[RecordReceipt]:
         """Queue a record for sending, and return a future for its receipt. This waits only for buffer space.
@@ -70,11 +103,11 @@ class BlockingProducer(Facade[Producer]):
 
     def post(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: V,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         on_delivery: DeliveryCallback | None = None,
     ) -> None:
         """Queue a record and return immediately, even if the cluster is unreachable.
@@ -97,7 +130,7 @@ class BlockingProducer(Facade[Producer]):
             self._client_thread.mailbox.post(self._callbacks.call, on_delivery, error)
 
     def enqueue_batch(
-        self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> Future[BatchReceipt]:
         """Queue records to be sent as one batch, with one future. See `Producer.enqueue_batch`."""
         receipt: ThreadReceiptFuture[BatchReceipt] = ThreadReceiptFuture()
@@ -143,7 +176,7 @@ class BlockingProducer(Facade[Producer]):
         self._inner._raise_failure()
 
 
-def wait_for_buffer_space(thread: LoopThread, producer: Producer, size: int) -> None:
+def wait_for_buffer_space(thread: LoopThread, producer: Producer[Any], size: int) -> None:
     """Block until `size` bytes of the producer's buffer are reserved."""
     thread.run(producer._buffer_budget.take(size))
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from raftmq.client.blocking.facade import Facade, waited
 from raftmq.client.blocking.producer import wait_for_buffer_space
 from raftmq.client.blocking.worker import BlockingMessage
 from raftmq.client.producing.receipts import Unwatched
 from raftmq.client.queues.message import QueueMessage
+from raftmq.client.times import Duration, Time
 from raftmq.client.transactions.transaction import Transaction
-from raftmq.client.types import Headers
+from raftmq.client.types import Headers, Key, Value
 
 _UNWATCHED = Unwatched()
 
@@ -29,15 +31,15 @@ class BlockingTransaction(Facade[Transaction]):
     def send(
         self,
         topic: str,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: Value,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> None:
         """Append a record to `topic`. See `Transaction.send`.
@@ -50,7 +52,7 @@ class BlockingTransaction(Facade[Transaction]):
         schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)
         producer._hand_over(_UNWATCHED, wait_for_space, value, key, partition, headers, timestamp_ms, schedule)
 
-    def ack(self, message: BlockingMessage | QueueMessage) -> None:
+    def ack(self, message: BlockingMessage[Any] | QueueMessage[Any]) -> None:
         """Acknowledge a queue message as part of this transaction. See `Transaction.ack`."""
         self._expect_open()
         self._inner._add_message(message.inner if isinstance(message, BlockingMessage) else message)

@@ -21,10 +21,11 @@ from raftmq.client.queues.acknowledgements import AckReceipt
 from raftmq.client.queues.handler_loop import check_handler
 from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.queues.worker import QueueWorker
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.types import Acks, NewRecord
 
 
-class BlockingMessage:
+class BlockingMessage[V = bytes | None]:
     """A queue message with the fields and methods of `QueueMessage`, whose methods block.
 
     In a coroutine that runs on the client's own thread, await the methods as you would those of `QueueMessage`.
@@ -36,7 +37,8 @@ class BlockingMessage:
     offset: int
     token: bytes
     key: bytes | None
-    value: bytes | None
+    value: V
+    id: str | None
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None
     append_time_ms: int
@@ -54,12 +56,12 @@ class BlockingMessage:
     park = waited(QueueMessage.park)
     extend = waited(QueueMessage.extend)
 
-    def __init__(self, thread: LoopThread, inner: QueueMessage) -> None:
+    def __init__(self, thread: LoopThread, inner: QueueMessage[V]) -> None:
         self._thread = thread
         self._inner = inner
 
     @property
-    def inner(self) -> QueueMessage:
+    def inner(self) -> QueueMessage[V]:
         """The wrapped asynchronous `QueueMessage`. Use it only on the client's event loop thread."""
         return self._inner
 
@@ -88,7 +90,7 @@ class BlockingMessage:
             self._thread.run(inner._settle_after_block(raised[1]))
 
 
-class BlockingWorker(Facade[QueueWorker]):
+class BlockingWorker[V = bytes | None](Facade[QueueWorker[V]]):
     """The blocking version of `QueueWorker`. Iteration yields each message as a `BlockingMessage`."""
 
     _what = "worker"
@@ -101,14 +103,14 @@ class BlockingWorker(Facade[QueueWorker]):
     def group(self) -> str:
         return self._inner.group
 
-    def get(self, timeout_ms: int) -> BlockingMessage | None:
+    def get(self, timeout_ms: Duration) -> BlockingMessage[V] | None:
         """Return the next message, or None if none arrives within `timeout_ms`."""
-        deadline = monotonic() + timeout_ms / 1000
+        deadline = monotonic() + to_ms(timeout_ms) / 1000
         return self._take(lambda: self._thread.run(self._wait_for_message(deadline - monotonic())))
 
     def run(
         self,
-        handle: Callable[[BlockingMessage], object] | Callable[[QueueMessage], Awaitable[object]],
+        handle: Callable[[BlockingMessage[V]], object] | Callable[[QueueMessage[V]], Awaitable[object]],
         *,
         concurrency: int = 1,
     ) -> None:
@@ -125,7 +127,7 @@ class BlockingWorker(Facade[QueueWorker]):
         is_idle = threading.Event()
         is_idle.set()
 
-        def call(message: QueueMessage) -> object:
+        def call(message: QueueMessage[V]) -> object:
             return function(BlockingMessage(thread, message))
 
         async def run() -> None:
@@ -144,7 +146,7 @@ class BlockingWorker(Facade[QueueWorker]):
 
         def ack_and_publish(
             self,
-            messages: Sequence[BlockingMessage],
+            messages: Sequence[BlockingMessage[V]],
             records: Sequence[NewRecord],
             *,
             processed_keys: Sequence[bytes] = (),
@@ -153,7 +155,7 @@ class BlockingWorker(Facade[QueueWorker]):
 
     else:
 
-        def ack_and_publish(self, messages: Sequence[BlockingMessage], *args: Any, **kwargs: Any) -> AckReceipt:
+        def ack_and_publish(self, messages: Sequence[BlockingMessage[V]], *args: Any, **kwargs: Any) -> AckReceipt:
             """Atomically acknowledge messages and publish records. See `QueueWorker.ack_and_publish`."""
             held = [message.inner for message in messages]
             return self._thread.run(self._inner.ack_and_publish(held, *args, **kwargs))
@@ -161,13 +163,13 @@ class BlockingWorker(Facade[QueueWorker]):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> BlockingMessage:
+    def __next__(self) -> BlockingMessage[V]:
         message = self._take(lambda: self._thread.run(self._wait_for_message(None)))
         if message is None:
             raise StopIteration
         return message
 
-    def _take(self, wait: Callable[[], bool]) -> BlockingMessage | None:
+    def _take(self, wait: Callable[[], bool]) -> BlockingMessage[V] | None:
         thread = self._thread
         thread.check()
         message = self._inner._take_on_thread(wait)

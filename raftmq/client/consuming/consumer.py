@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
@@ -106,7 +106,7 @@ def check_place(place: object, words: Sequence[str], field: str) -> None:
         to_timestamp(place, field)
 
 
-class Consumer:
+class Consumer[V = bytes | None]:
     """Reads a topic without a group. Create it with `Client.consumer`, and use it in an ``async with`` block.
 
     Without a list of partitions, it reads all of them, including those added later, from their first record. With
@@ -146,9 +146,9 @@ class Consumer:
         self._fetchers: dict[int, PartitionFetcher] = {}
         self._round_robin_order: list[PartitionFetcher] = []
         self._changed = asyncio.Event()
-        self._records: Iterator[ConsumedRecord] = iter(())
+        self._records: Iterator[ConsumedRecord[Any]] = iter(())
         self._current_fetcher: PartitionFetcher | None = None
-        self._last_returned_record: ConsumedRecord | None = None
+        self._last_returned_record: ConsumedRecord[Any] | None = None
         """The record of `_current_fetcher`'s batch that iteration returned last. The fetcher's position does not
         include it yet.
         """
@@ -182,7 +182,7 @@ class Consumer:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> ConsumedRecord:
+    async def __anext__(self) -> ConsumedRecord[V]:
         for record in self._records:
             self._last_returned_record = record
             return record
@@ -202,14 +202,14 @@ class Consumer:
             )
             self._last_returned_record = None
 
-    def batches(self) -> AsyncIterator[ConsumedBatch]:
+    def batches(self) -> AsyncIterator[ConsumedBatch[V]]:
         """Iterate over batches instead of records, which is several times cheaper per record.
 
         Do not mix the two iterations: the rest of a batch that record iteration has started is not returned here.
         """
         return BatchIterator(self.next_batch)
 
-    async def next_batch(self) -> ConsumedBatch | None:
+    async def next_batch(self) -> ConsumedBatch[V] | None:
         """Return the next batch, or None at the end. After an error or cancellation, the next call resumes."""
         self._note_position()
         try:
@@ -220,7 +220,7 @@ class Consumer:
         records = tuple(batch.records)
         return ConsumedBatch(self.topic, fetcher.partition, records, batch.next_offset, batch.high_watermark)
 
-    def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
+    def processing(self, work: ConsumedRecord[V] | ConsumedBatch[V]) -> AbstractContextManager[object]:
         """Return a context manager for processing a record or batch. Records sent inside it join the record's trace.
 
         It does nothing unless the application uses OpenTelemetry.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
-from typing import Literal
+from typing import Any, Literal
 
 from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.net.connection import CallSize
@@ -18,6 +18,7 @@ from raftmq.client.net.protobuf_conversion import in_range, validating_construct
 from raftmq.client.net.router import Router
 from raftmq.client.retry import may_retry_read, retry_while_throttled
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
+from raftmq.client.values import Codec
 from raftmq.common import rpc_methods
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_SPARSE
 from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece, decode_large_batch
@@ -68,6 +69,7 @@ class FetchSettings:
     unavailable_timeout_ms: int = 120_000
     on_trimmed: Literal["error", "earliest"] = "earliest"
     rack: str = ""
+    codec: Codec | None = None
 
     def __post_init__(self) -> None:
         if self.on_trimmed not in ("error", "earliest"):
@@ -90,7 +92,7 @@ class FetchedBatch:
     Python's garbage collector would scan prefetched records several times, which costs as much as creating them.
     """
 
-    records: Iterator[ConsumedRecord]
+    records: Iterator[ConsumedRecord[Any]]
     """One or more consecutive records. The iterator can be used only once."""
     count: int
     size: int
@@ -186,6 +188,8 @@ class PartitionFetcher:
             fetched = self._join_ready_batches()
             self._ready_bytes -= fetched.size
             self._has_capacity.set()
+            if (codec := self._settings.codec) is not None:
+                fetched.records = map(codec.decode_record, fetched.records)
             return fetched
         if (error := self.error) is not None:
             if error.retriable:

@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import Self
+from typing import Any, Self
 
 from raftmq.client.consuming.commits import (
     CommitMetadata,
@@ -49,7 +49,7 @@ TURN_S = 1.0
 """How long the records of one batch are returned before the other partitions get their turn."""
 
 
-class GroupConsumer(GroupMember):
+class GroupConsumer[V = bytes | None](GroupMember):
     """Reads the partitions that a consumer group assigns to it.
 
     Create it with `Client.consumer`. An ``async with`` block joins and leaves the group. A record counts as *processed*
@@ -130,7 +130,7 @@ class GroupConsumer(GroupMember):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> ConsumedRecord:
+    async def __anext__(self) -> ConsumedRecord[V]:
         if self._loop_affinity.is_outside_loop():
             self._loop_affinity.check()
         while (record := self._take_record()) is None:
@@ -138,12 +138,12 @@ class GroupConsumer(GroupMember):
                 raise StopAsyncIteration
         return record
 
-    def batches(self) -> AsyncIterator[ConsumedBatch]:
+    def batches(self) -> AsyncIterator[ConsumedBatch[V]]:
         """Iterate over batches instead of records. A batch counts as processed as a whole. Do not mix the two
         iterations."""
         return BatchIterator(self.next_batch)
 
-    async def next_batch(self) -> ConsumedBatch | None:
+    async def next_batch(self) -> ConsumedBatch[V] | None:
         """Return the next batch, or None once the consumer is closed. After an error or cancellation, the next call
         resumes."""
         while await self._begin_batch_turn():
@@ -151,12 +151,12 @@ class GroupConsumer(GroupMember):
                 return batch
         return None
 
-    def processing(self, work: ConsumedRecord | ConsumedBatch) -> AbstractContextManager[object]:
+    def processing(self, work: ConsumedRecord[V] | ConsumedBatch[V]) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return processing(work, self.group)
 
     async def commit(
-        self, offsets: Mapping[Partition, int] | ConsumedRecord | None = None, *, metadata: CommitMetadata = ""
+        self, offsets: Mapping[Partition, int] | ConsumedRecord[V] | None = None, *, metadata: CommitMetadata = ""
     ) -> None:
         """Commit all records returned so far, including the current one, or commit explicit `offsets`.
 
@@ -231,7 +231,7 @@ class GroupConsumer(GroupMember):
     def _may_return_from(self, owned: OwnedPartition) -> bool:
         return not owned.is_leaving and owned.key not in self._pauses
 
-    def _take_record(self) -> ConsumedRecord | None:
+    def _take_record(self) -> ConsumedRecord[Any] | None:
         """Mark the current record as processed and return the next one, or return None if `_begin_turn` is due.
 
         Any thread may call this. Everything after the last call is one atomic step: see ``mailbox``.
@@ -254,7 +254,7 @@ class GroupConsumer(GroupMember):
         del pending[0]
         return record
 
-    def _take_batch(self) -> ConsumedBatch | None:
+    def _take_batch(self) -> ConsumedBatch[Any] | None:
         """Return the batch that `_begin_batch_turn` has found, or None if that is due again. See `_take_record`."""
         owned = self._processing_partition
         taken: deque[ConsumedRecord] = deque()

@@ -21,8 +21,10 @@ from raftmq.client.consuming.traced import TracedGroupConsumer
 from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.client.net.protobuf_conversion import in_range, unknown_option_error
 from raftmq.client.net.router import Router
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing
 from raftmq.client.types import Isolation
+from raftmq.client.values import Codec
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import groups_pb2
 
@@ -53,16 +55,16 @@ class GroupOptions(TypedDict, total=False):
     next run continues from there even if this one processes nothing."""
     commit: CommitMode
     """The commit mode: "after" (the default), "before", "manual" or "none". `GroupConsumer` lists their guarantees."""
-    commit_interval_ms: int
+    commit_interval_ms: Duration
     """The milliseconds between automatic commits in mode "after". Default: 1,000."""
     assignor: AssignorName
     """How partitions are assigned to members; the one that most members name applies. Default: "sticky"."""
     instance_id: str
     """A static member name that outlives the process. The next member that joins with this name immediately gets the
     same partitions, which are reserved until the session expires."""
-    session_timeout_ms: int
+    session_timeout_ms: Duration
     """The milliseconds without a heartbeat after which a member is considered dead. Default: 30,000; minimum: 1,000."""
-    rebalance_timeout_ms: int
+    rebalance_timeout_ms: Duration
     """The milliseconds that a member may take to give up revoked partitions. Default: 60,000; minimum: 1,000."""
     on_assigned: RebalanceCallback
     """Called with newly assigned partitions, before any of their records is returned. If it raises a retriable raftmq
@@ -86,15 +88,20 @@ class GroupOptions(TypedDict, total=False):
     """The name shown in the group's description. Default: the host name and process id."""
     isolation: Isolation
     max_bytes: int
-    max_wait_ms: int
+    max_wait_ms: Duration
     prefetch_bytes: int
-    unavailable_timeout_ms: int
+    unavailable_timeout_ms: Duration
     """This option and the four before it mean the same as in `Client.topic_consumer`."""
 
 
 def group_consumer(
-    router: Router, open_objects: OpenObjects, topics: tuple[str, ...], group: str, **options: Unpack[GroupOptions]
-) -> GroupConsumer:
+    router: Router,
+    open_objects: OpenObjects,
+    topics: tuple[str, ...],
+    group: str,
+    codec: Codec | None,
+    **options: Unpack[GroupOptions],
+) -> GroupConsumer[Any]:
     """Validate the options, and create a group consumer. See `Client.group_consumer`."""
     _reject_unknown_options(options)
     if not topics:
@@ -109,13 +116,13 @@ def group_consumer(
         )
     if options.get("assignor", "") not in ASSIGNORS:
         raise InvalidArgument(f"assignor must be one of {sorted(ASSIGNORS)[1:]}", field="assignor")
-    session_ms = options.get("session_timeout_ms", 30_000)
-    rebalance_ms = options.get("rebalance_timeout_ms", 60_000)
+    session_ms = to_ms(options.get("session_timeout_ms", 30_000))
+    rebalance_ms = to_ms(options.get("rebalance_timeout_ms", 60_000))
     in_range(1_000, _HOUR_MS, session_timeout_ms=session_ms, rebalance_timeout_ms=rebalance_ms)
-    interval_ms = options.get("commit_interval_ms", 1_000)
+    interval_ms = to_ms(options.get("commit_interval_ms", 1_000))
     in_range(1, _HOUR_MS, commit_interval_ms=interval_ms)
     fetch: dict[str, Any] = {
-        name: value for name, value in options.items() if name in FetchSettings.__dataclass_fields__
+        name: to_ms(value) for name, value in options.items() if name in FetchSettings.__dataclass_fields__
     }
     member = MemberSettings(
         topics=tuple(dict.fromkeys(topics)),
@@ -138,7 +145,13 @@ def group_consumer(
     )
     kind = TracedGroupConsumer if is_tracing() else GroupConsumer
     return kind(
-        topics, router, CoordinatorClient(router, group), FetchSettings(**fetch), member, settings, open_objects
+        topics,
+        router,
+        CoordinatorClient(router, group),
+        FetchSettings(**fetch, codec=codec),
+        member,
+        settings,
+        open_objects,
     )
 
 

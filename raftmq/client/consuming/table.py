@@ -21,6 +21,7 @@ from raftmq.client.consuming.consumer import Consumer, list_offsets
 from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.net.router import Router
 from raftmq.client.retry import may_retry_read
+from raftmq.client.times import Duration
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import InternalError, InvalidArgument, RaftmqError, Unavailable, UnknownTopic
 
@@ -36,7 +37,7 @@ TOMBSTONES_MAX = 1_000
 class TableOptions(TypedDict, total=False):
     """The options of a table. See `Client.table`."""
 
-    unavailable_timeout_ms: int
+    unavailable_timeout_ms: Duration
     rack: str
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from time import time_ns
+from typing import Any
 
 from raftmq.client.consuming.commits import OwnedPartition
 from raftmq.client.consuming.consumer import Consumer
@@ -13,7 +14,7 @@ from raftmq.client.tracing import (
 )
 
 
-class TracedConsumer(Consumer):
+class TracedConsumer(Consumer[Any]):
     """A consumer that creates one "receive" span per fetched batch."""
 
     async def _next_batch(self) -> tuple[PartitionFetcher, FetchedBatch]:
@@ -26,7 +27,7 @@ class TracedConsumer(Consumer):
         return fetcher, batch
 
 
-class TracedGroupConsumer(GroupConsumer):
+class TracedGroupConsumer(GroupConsumer[Any]):
     """A group consumer that creates one "receive" span per fetched batch."""
 
     def _ensure_record_ready(self, owned: OwnedPartition) -> bool:

@@ -168,16 +168,16 @@ class SingleFlight[Result]:
             task.exception()  # Marks the error as retrieved: callers that still wait get it by `result`.
 
 
-class BatchIterator:
+class BatchIterator[V]:
     """An asynchronous iterator over the batches that `take` returns, until it returns None."""
 
-    def __init__(self, take: Callable[[], Awaitable[ConsumedBatch | None]]) -> None:
+    def __init__(self, take: Callable[[], Awaitable[ConsumedBatch[V] | None]]) -> None:
         self._take = take
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> ConsumedBatch:
+    async def __anext__(self) -> ConsumedBatch[V]:
         batch = await self._take()
         if batch is None:
             raise StopAsyncIteration

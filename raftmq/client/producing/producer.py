@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from raftmq.client.completion.failures import close_at_end_of_block, is_interruption
 from raftmq.client.completion.handler_records import HandlerRecords, records_of_caller
@@ -26,7 +26,18 @@ from raftmq.client.producing.accumulator import (
 from raftmq.client.producing.receipts import ProducerFailures, ReceiptFuture, Receiver
 from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records, encode, encode_batch
 from raftmq.client.producing.sender import PartitionSender, ProducerIdManager, ProducerIdSource
-from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
+from raftmq.client.times import Duration, Time
+from raftmq.client.types import (
+    BatchReceipt,
+    HeaderPairs,
+    Headers,
+    Key,
+    NewRecord,
+    RecordReceipt,
+    TopicDescription,
+    Value,
+)
+from raftmq.client.values import Codec, key_bytes
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.records.protobuf_wire import encode_headers, encode_with_headers, encoded_size
 from raftmq.errors import (
@@ -47,12 +58,12 @@ acknowledgement, each take several. With fewer, batches pile up in the buffer wh
 TOPIC_AGE_MAX_S = 1.0
 """How long an idle producer trusts the partition count, which a busy one gets with each response."""
 CONFIRM_MS = 2_000
-Schedule = tuple[int, int, int, int]
+Schedule = tuple[Time, Time, int, Duration]
 """A record's ``deliver_at_ms``, ``expires_at_ms``, ``priority`` and ``deliver_after_ms``, as in `NewRecord`."""
 UNSCHEDULED: Schedule = (0, 0, 0, 0)
 
 
-class Producer:
+class Producer[V = Value]:
     """Appends records to a topic. Create it with `Client.producer`; leaving its ``async with`` block flushes it.
 
     Within a partition, records are stored in the order in which they were sent. A record with a key goes to that key's
@@ -74,10 +85,12 @@ class Producer:
         buffer_bytes: int,
         open_objects: OpenObjects,
         identities: ProducerIdSource | None = None,
+        codec: Codec | None = None,
     ) -> None:
         self.topic = topic
         self._router = router
         self._settings = settings
+        self._codec = codec
         self._producer_id_source = identities or ProducerIdManager(router, settings)
         self._buffer_budget = BufferBudget(buffer_bytes)
         self._senders: dict[int, PartitionSender] = {}
@@ -115,18 +128,20 @@ class Producer:
 
     async def send(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: V,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> RecordReceipt:
-        """Append a record, and wait until it is acknowledged. Timestamps are milliseconds since the Unix epoch.
+        """Append a record, and wait until it is acknowledged.
+
+        A time is a datetime with a time zone, or milliseconds since the Unix epoch. A delay can be a timedelta.
 
         The keyword options affect only queue groups (see `Client.queue`); consumers read the record immediately.
 
@@ -155,15 +170,15 @@ class Producer:
 
     async def enqueue(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: V,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
         """Queue a record for sending, and return a future for its receipt. This waits for buffer space.
@@ -199,15 +214,15 @@ class Producer:
 
     def send_nowait(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: V,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
         """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full."""
@@ -224,11 +239,11 @@ class Producer:
         self,
         receiver: Receiver[RecordReceipt],
         reserve: Callable[[int], object],
-        value: bytes | None,
-        key: bytes | None,
+        value: V,
+        key: Key,
         partition: int | None,
         headers: Headers,
-        timestamp_ms: int | None,
+        timestamp_ms: Time | None,
         schedule: Schedule,
     ) -> None:
         """Queue a record from another thread, without waiting for the event loop.
@@ -246,13 +261,13 @@ class Producer:
     # -- many records
 
     async def send_batch(
-        self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> BatchReceipt:
         """Append records to one partition atomically, and wait until they are acknowledged. See `enqueue_batch`."""
         return await (await self.enqueue_batch(records, partition, expected_offset=expected_offset))
 
     async def enqueue_batch(
-        self, records: Sequence[NewRecord], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> asyncio.Future[BatchReceipt]:
         """Queue records to be sent as one batch. They share one future, which is several times cheaper per record.
 
@@ -277,11 +292,12 @@ class Producer:
         whole: ReceiptFuture[BatchReceipt] = ReceiptFuture(loop=self._loop)
         batch = sender.new_batch(whole)
         batch.expected_offset = expected_offset
-        encoded = encode_batch(records)
+        given = self._with_encoded_values(records)
+        encoded = encode_batch(given)
         if encoded is not None and encoded.size <= self._max_record_bytes:
             batch.add(encoded)
         else:
-            for record in records:
+            for record in given:
                 batch.add(self._encode(record))
         batch.seal()
         await self._buffer_budget.take(batch.size)
@@ -413,9 +429,7 @@ class Producer:
         for record, receiver, owner in held:
             self._append_or_fail(record, receiver, owner)
 
-    def _append_plain(
-        self, value: bytes, key: bytes | None, partition: int | None
-    ) -> asyncio.Future[RecordReceipt] | None:
+    def _append_plain(self, value: Any, key: Key, partition: int | None) -> asyncio.Future[RecordReceipt] | None:
         """Append a record on the fast path, which is for records with only a value and an optional key.
 
         Returns None if the record must take the slow path, which validates everything and opens batches.
@@ -502,11 +516,11 @@ class Producer:
 
     def _encode_one(
         self,
-        value: bytes | None,
-        key: bytes | None,
+        value: object,
+        key: Key,
         partition: int | None,
         headers: Headers,
-        timestamp_ms: int | None,
+        timestamp_ms: Time | None,
         schedule: Schedule,
     ) -> OutgoingRecord:
         """Validate and encode a record. Any thread may call this.
@@ -520,17 +534,28 @@ class Producer:
             and (key is None or type(key) is bytes)
             and not timestamp_ms
             and schedule == UNSCHEDULED
-            and (encoded := encode_headers(headers) if headers else b"") is not None
+            and (encoded := encode_headers(cast("HeaderPairs", headers)) if headers else b"") is not None
         ):
             data = encode_with_headers(key, value, encoded)
             size = len(data) + RECORD_BYTES
         else:
-            record = encode(NewRecord(value, key, headers, timestamp_ms, *schedule), self._router.metadata.clock)
+            key = key_bytes(key)
+            given = NewRecord(self._encoded_value(value), key, headers, timestamp_ms, *schedule)
+            record = encode(given, self._router.metadata.clock)
             data, size, timestamp = record.data, record.size, record.last_timestamp_ms
             key = None if key is None else bytes(key)  # the caller may reuse its buffer
         if size > self._max_record_bytes or partition is not None or (key is None and self._needs_keys):
             self._check_limits(size, key, partition)
         return data, size, timestamp, schedule[2], key, partition
+
+    def _encoded_value(self, value: Any) -> Any:
+        """Encode a value of the producer's type, if it has one. Bytes count as encoded already."""
+        return value if self._codec is None or type(value) is bytes else self._codec.encode(value)
+
+    def _with_encoded_values(self, records: Sequence[NewRecord[Any]]) -> Sequence[NewRecord[Any]]:
+        if self._codec is None:
+            return records
+        return [record._replace(value=self._encoded_value(record.value)) for record in records]
 
     def _check_limits(self, size: int, key: bytes | None, partition: int | None) -> None:
         """Check a record against what the client last heard of the topic. Any thread may call this."""

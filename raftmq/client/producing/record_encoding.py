@@ -7,11 +7,14 @@ record, with only a key, a value and headers, is encoded without creating a prot
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime, timedelta
 from typing import cast
 
 from raftmq.client.net.router import ClusterClock
 from raftmq.client.producing.accumulator import EncodedRecords
-from raftmq.client.types import Acks, Headers, NewRecord
+from raftmq.client.times import to_epoch_ms, to_ms
+from raftmq.client.types import Acks, HeaderPairs, Headers, NewRecord
+from raftmq.client.values import header_pairs, key_bytes, value_bytes
 from raftmq.core.records.batch import (
     PRIORITY_MAX,
     TIMESTAMP_MAX_MS,
@@ -26,52 +29,76 @@ from raftmq.v1 import types_pb2
 
 RECORD_BYTES = 16
 """The memory overhead that is counted for each record, in addition to its encoded size."""
+_NO_OPTIONS = NewRecord(None)[4:]
+_NUMBER_FIELDS: dict[str, type] = {
+    "timestamp_ms": datetime,
+    "deliver_at_ms": datetime,
+    "expires_at_ms": datetime,
+    "priority": int,
+    "deliver_after_ms": timedelta,
+}
 
 
 def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
     """Convert a record to its protobuf message. Raises InvalidArgument."""
     try:
-        message = types_pb2.Record(key=record.key, value=record.value, timestamp_ms=record.timestamp_ms or 0)
-        for name, content in record.headers:
+        message = types_pb2.Record(
+            key=key_bytes(record.key),
+            value=value_bytes(record.value),
+            timestamp_ms=to_epoch_ms(record.timestamp_ms or 0, "timestamp_ms"),
+        )
+        for name, content in header_pairs(record.headers):
             message.headers.add(name=name, value=content)
-        deliver_at_ms = delivery_time(record.deliver_at_ms, record.deliver_after_ms, clock)
-        set_queue_options(message, deliver_at_ms, record.expires_at_ms, record.priority)
+        if record[4:] != _NO_OPTIONS:
+            _set_options(message, record, clock)
     except AttributeError, TypeError, ValueError:
         check_types(record)
         raise
     return message
 
 
+def _set_options(message: types_pb2.Record, record: NewRecord, clock: ClusterClock) -> None:
+    if record.id:
+        raise InvalidArgument("only send_once can deduplicate records by their ids", field="id")
+    deliver_at_ms = delivery_time(
+        to_epoch_ms(record.deliver_at_ms, "deliver_at_ms"), to_ms(record.deliver_after_ms), clock
+    )
+    set_queue_options(message, deliver_at_ms, to_epoch_ms(record.expires_at_ms, "expires_at_ms"), record.priority)
+
+
 def delays_of(records: Sequence[NewRecord]) -> list[int]:
     """Return the field ``delays_ms`` for a request with `records`, which `record_to_proto` has validated."""
     delays_ms = [record.deliver_after_ms for record in records]
-    return delays_ms if any(delays_ms) else []
+    return list(map(to_ms, delays_ms)) if any(delays_ms) else []
 
 
 def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
     """Validate and encode one record. Raises InvalidArgument."""
     try:
-        stamp = record.timestamp_ms or 0
+        stamp = to_epoch_ms(record.timestamp_ms or 0, "timestamp_ms")
         if not 0 <= stamp <= TIMESTAMP_MAX_MS:
             raise InvalidArgument(
                 f"must be between 0 and {TIMESTAMP_MAX_MS}, not {record.timestamp_ms}", field="timestamp_ms"
             )
-        if record[4:] != (0, 0, 0, 0):
+        if record[4:] != _NO_OPTIONS:
             data = plain_records([record_to_proto(record, clock)]).payload
         elif record.headers:
-            headers = encode_headers(record.headers) or _encode_headers_via_protobuf(record.headers)
-            data = encode_with_headers(record.key, record.value, headers, stamp)
+            headers = encode_headers(cast("HeaderPairs", record.headers)) or _encode_other_headers(record.headers)
+            data = encode_with_headers(key_bytes(record.key), value_bytes(record.value), headers, stamp)
         else:
-            data = encode_record(record.key, record.value, stamp)
+            data = encode_record(key_bytes(record.key), value_bytes(record.value), stamp)
     except AttributeError, TypeError, ValueError:
         check_types(record)
         raise
     return EncodedRecords(data, len(data) + RECORD_BYTES, 1, stamp, stamp, record.priority)
 
 
-def _encode_headers_via_protobuf(headers: Headers) -> bytes:
-    """Encode and validate, through protobuf, headers that ``encode_headers`` cannot handle. Raises InvalidArgument."""
-    message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
+def _encode_other_headers(headers: Headers) -> bytes:
+    """Encode and validate headers that ``encode_headers`` cannot handle as they are. Raises InvalidArgument."""
+    pairs = header_pairs(headers)
+    if encoded := encode_headers(pairs):
+        return encoded
+    message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in pairs])
     check_records([message])
     return message.SerializeToString()
 
@@ -84,10 +111,10 @@ def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
     """
     if set(map(type, records)) != {NewRecord}:
         return None
-    values, keys, headers, timestamps_ms, *numbers = zip(*records, strict=True)
+    values, keys, headers, timestamps_ms, *numbers, ids = zip(*records, strict=True)
     count = len(values)
     are_keys = set(map(type, keys))
-    is_plain = not any(timestamps_ms) and all(column.count(0) == count for column in numbers)
+    is_plain = not any(timestamps_ms) and not any(ids) and all(column.count(0) == count for column in numbers)
     if not is_plain or set(map(type, values)) != {bytes} or are_keys not in ({bytes}, {type(None)}):
         return None
     if any(headers):
@@ -105,19 +132,11 @@ def check_types(record: NewRecord) -> None:
     has failed, because checking every record first would cost as much as encoding it.
     """
     check_are_records([record])
-    for name, data in (("value", record.value), ("key", record.key)):
-        if not isinstance(data, bytes | bytearray | memoryview | None):
-            raise InvalidArgument(f"must be bytes, not {_type_name(data)}", field=name)
-    try:
-        are_pairs = all(isinstance(name, str) and isinstance(content, bytes) for name, content in record.headers)
-    except TypeError, ValueError:
-        are_pairs = False
-    if not are_pairs:
-        raise InvalidArgument("must be pairs of a name (str) and a value (bytes)", field="headers")
-    for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms", "priority", "deliver_after_ms"):
+    for name, kind in _NUMBER_FIELDS.items():
         number = getattr(record, name)
-        if not isinstance(number, int | None):
-            raise InvalidArgument(f"must be an integer, not {_type_name(number)}", field=name)
+        if not isinstance(number, int | kind | None):
+            expected = "an integer" if kind is int else f"an integer or a {kind.__name__}"
+            raise InvalidArgument(f"must be {expected}, not {_type_name(number)}", field=name)
 
 
 def check_are_records(records: Sequence[object]) -> None:
@@ -144,7 +163,9 @@ def delivery_time(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock
     if deliver_after_ms == 0:
         return deliver_at_ms
     if not isinstance(deliver_after_ms, int):
-        raise InvalidArgument(f"must be an integer, not {_type_name(deliver_after_ms)}", field="deliver_after_ms")
+        raise InvalidArgument(
+            f"must be an integer or a timedelta, not {_type_name(deliver_after_ms)}", field="deliver_after_ms"
+        )
     if deliver_at_ms:
         raise InvalidArgument("cannot be combined with deliver_at_ms", field="deliver_after_ms")
     if not 0 < deliver_after_ms <= DELAY_MAX_MS:

@@ -12,6 +12,7 @@ from raftmq.client.completion.failures import Failure
 from raftmq.client.producing.producer import Producer, Schedule
 from raftmq.client.producing.receipts import Receiver
 from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records
+from raftmq.client.times import Time
 from raftmq.client.tracing import (
     Tracing,
     append_trace_headers,
@@ -19,7 +20,8 @@ from raftmq.client.tracing import (
     require_tracing,
     with_headers,
 )
-from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
+from raftmq.client.types import BatchReceipt, HeaderPairs, Headers, Key, NewRecord, RecordReceipt
+from raftmq.client.values import header_pairs, key_bytes, value_bytes
 from raftmq.errors import MessageTooLarge, RaftmqError
 
 if TYPE_CHECKING:
@@ -116,18 +118,18 @@ class _TracedReceiver:
         self._receiver.fail(error, failure, records)
 
 
-class TracedProducer(Producer):
+class TracedProducer(Producer[Any]):
     """A producer that adds the context of the sending span to each record."""
 
     _send_span: _SendSpan | None = None
 
     async def enqueue(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: Any,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().enqueue, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
@@ -142,11 +144,11 @@ class TracedProducer(Producer):
 
     def send_nowait(
         self,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: Any,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         **schedule: Any,
     ) -> asyncio.Future[RecordReceipt]:
         put = partial(super().send_nowait, value, key, partition, timestamp_ms=timestamp_ms, **schedule)
@@ -176,11 +178,11 @@ class TracedProducer(Producer):
         self,
         receiver: Receiver[RecordReceipt],
         reserve: Callable[[int], object],
-        value: bytes | None,
-        key: bytes | None,
+        value: Any,
+        key: Key,
         partition: int | None,
         headers: Headers,
-        timestamp_ms: int | None,
+        timestamp_ms: Time | None,
         schedule: Schedule,
     ) -> None:
         if (send_span := self._begin_send_span()) is None:
@@ -208,14 +210,15 @@ class TracedProducer(Producer):
             self._send_span = send_span if is_shared else None
         return send_span
 
-    def _with_trace_headers(self, records: Sequence[NewRecord], more: Headers) -> Sequence[NewRecord]:
+    def _with_trace_headers(self, records: Sequence[NewRecord], more: HeaderPairs) -> Sequence[NewRecord]:
         """Return the records with the trace headers `more` added, or unchanged if the batch would then be too large."""
         check_are_records(records)
-        traced = with_headers(records, more)
+        traced = with_headers(self._with_encoded_values(records), more)
         return traced if sum(map(_max_encoded_size, traced)) <= self._max_record_bytes else records
 
 
 def _max_encoded_size(record: NewRecord) -> int:
     """Return an upper bound on the record's encoded size in bytes."""
-    headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in record.headers)
-    return len(record.value or b"") + len(record.key or b"") + headers + RECORD_BYTES + FIELD_BYTES
+    headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in header_pairs(record.headers))
+    content = len(value_bytes(record.value) or b"") + len(key_bytes(record.key) or b"")
+    return content + headers + RECORD_BYTES + FIELD_BYTES

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
@@ -19,8 +19,10 @@ from raftmq.client.producing.record_encoding import check_acks, delays_of, recor
 from raftmq.client.publishing.grouping import GroupingSender
 from raftmq.client.publishing.requester import Request, Requester, reply_record
 from raftmq.client.retry import may_retry_read
+from raftmq.client.times import Duration, Time, to_ms
 from raftmq.client.tracing import trace_send
-from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
+from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
+from raftmq.client.values import header_pairs
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.core.records.batch import generated_id
@@ -42,7 +44,7 @@ def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
     """
     if not routing_key or not isinstance(record, NewRecord):  # `record_to_proto` raises the error
         return record
-    return record._replace(headers=[*record.headers, (ROUTING_KEY, routing_key.encode())])
+    return record._replace(headers=[*header_pairs(record.headers), (ROUTING_KEY, routing_key.encode())])
 
 
 def raise_failure(published: Published) -> None:
@@ -167,7 +169,7 @@ class PublishingClient:
         message_id: str,
         partition: int | None = None,
         acks: Acks = Acks.ALL,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> tuple[BatchReceipt, ...]:
         """Append `records`, deduplicated by `message_id`, and return a receipt for each partition.
 
@@ -194,7 +196,7 @@ class PublishingClient:
             acks=acks.value,
             message_id=message_id,
         )
-        attempts = _IdempotentRetrier(self._router, self._grouping_sender, timeout_ms)
+        attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms))
         reason: RaftmqError | None = None
 
         async def attempt() -> tuple[BatchReceipt, ...]:
@@ -220,20 +222,20 @@ class PublishingClient:
     async def publish(
         self,
         exchange: str,
-        value: bytes | None,
+        value: Value,
         *,
-        key: bytes | None = None,
+        key: Key = None,
         routing_key: str = "",
         headers: Headers = (),
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
         mandatory: bool = True,
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> Published:
         """Publish a record to every topic that `exchange` routes it to.
 
@@ -259,12 +261,12 @@ class PublishingClient:
         records: Sequence[NewRecord],
         *,
         routing_key: str = "",
-        headers: Headers | Mapping[str, bytes] = (),
+        headers: Headers = (),
         mandatory: bool = True,
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> Published:
         """Publish up to 10,000 records to every topic that `exchange` routes them to, and return each topic's result.
 
@@ -298,7 +300,7 @@ class PublishingClient:
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
-            attempts = _IdempotentRetrier(self._router, self._grouping_sender, timeout_ms)
+            attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms))
             published = await _ExchangePublish(attempts, request).run()
             if raise_errors:
                 raise_failure(published)
@@ -310,15 +312,15 @@ class PublishingClient:
 
     async def request(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         reply_to: str,
         topic: str = "",
         exchange: str = "",
         routing_key: str = "",
-        key: bytes | None = None,
+        key: Key = None,
         headers: Headers = (),
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> ConsumedRecord:
         """Send one request, and return the reply. See `Requester.request`. For many requests, open a `requester`."""
         async with self.requester(reply_to) as requester:
@@ -333,7 +335,7 @@ class PublishingClient:
             )
 
     async def reply(
-        self, request: Request, value: bytes | None, *, headers: Headers = (), timeout_ms: int = 30_000
+        self, request: Request, value: Value, *, headers: Headers = (), timeout_ms: Duration = 30_000
     ) -> BatchReceipt:
         """Reply to a consumed record or a queue message, on the topic in its ``raftmq-reply-to`` header.
 

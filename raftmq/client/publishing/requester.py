@@ -21,8 +21,9 @@ from raftmq.client.consuming.consumer import Consumer, Start
 from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.router import Router
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import with_context
-from raftmq.client.types import BatchReceipt, ConsumedRecord, Headers, NewRecord
+from raftmq.client.types import BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
 from raftmq.core.records.batch import generated_id
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable, UnknownTopic
 
@@ -47,7 +48,7 @@ def header(record: Request, name: str) -> bytes | None:
     return next((value for header_name, value in record.headers if header_name == name), None)
 
 
-def reply_record(request: Request, value: bytes | None, headers: Headers) -> tuple[str, NewRecord]:
+def reply_record(request: Request, value: Value, headers: Headers) -> tuple[str, NewRecord]:
     """Return the topic and the record of the reply to `request`. Raises InvalidArgument if it expects no reply."""
     reply_to = header(request, REPLY_TO)
     if not reply_to:
@@ -91,14 +92,14 @@ class Requester:
 
     async def request(
         self,
-        value: bytes | None,
+        value: Value,
         *,
         topic: str = "",
         exchange: str = "",
         routing_key: str = "",
-        key: bytes | None = None,
+        key: Key = None,
         headers: Headers = (),
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> ConsumedRecord:
         """Send a request to a topic or an exchange, and return the first reply.
 
@@ -111,6 +112,7 @@ class Requester:
         if bool(topic) == bool(exchange):
             raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
         self._loop_affinity.check()
+        timeout_ms = to_ms(timeout_ms)
         correlation_id = uuid4().hex
         message_id = generated_id(correlation_id)
         reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]

@@ -35,7 +35,7 @@ from raftmq.errors import InvalidArgument
 
 _log = logging.getLogger("raftmq.queue")
 
-Handle = Callable[[QueueMessage], Any]
+Handle = Callable[[QueueMessage[Any]], Any]
 """An ``async def``, or a plain function, which runs on a thread."""
 _IS_GENERATOR = "a handler must not be a generator, because calling it would run none of its code"
 

@@ -23,8 +23,10 @@ from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling
 from raftmq.client.queues.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.queues.leases import Lease as Lease
 from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing, processing, trace_send, with_work
-from raftmq.client.types import Acks, BatchReceipt, NewRecord
+from raftmq.client.types import Acks, BatchReceipt, NewRecord, id_in
+from raftmq.client.verdicts import describe_error
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 
@@ -42,7 +44,7 @@ _CANCELLED_ELSEWHERE = "CancelledError: an operation that the handler was awaiti
 
 P = ParamSpec("P")
 R = TypeVar("R")
-SettleMethod = Callable[Concatenate["QueueMessage", P], Coroutine[Any, Any, R]]
+SettleMethod = Callable[Concatenate["QueueMessage[Any]", P], Coroutine[Any, Any, R]]
 
 
 class MessageOwner(Protocol):
@@ -54,7 +56,7 @@ class MessageOwner(Protocol):
     _open_objects: OpenObjects
 
     def _settler(self, partition: int) -> Settler: ...
-    def _acknowledge_in_background(self, message: QueueMessage, *, from_thread: bool = False) -> bool: ...
+    def _acknowledge_in_background(self, message: QueueMessage[Any], *, from_thread: bool = False) -> bool: ...
     def _forget(self, delivery: LeasedDelivery) -> None: ...
     def _on_message_abandoned(self, delivery: LeasedDelivery) -> None: ...
 
@@ -67,7 +69,7 @@ class KeyOrder(Protocol):
     def deliver_next(self) -> None: ...
     def end(self) -> None: ...
     async def wait_for_earlier_acks(self) -> None: ...
-    def acknowledge(self, message: QueueMessage, callback: SettleCallback) -> None: ...
+    def acknowledge(self, message: QueueMessage[Any], callback: SettleCallback) -> None: ...
 
 
 def _remember_settlement_call[**P, R](method: SettleMethod[P, R]) -> SettleMethod[P, R]:
@@ -79,7 +81,7 @@ def _remember_settlement_call[**P, R](method: SettleMethod[P, R]) -> SettleMetho
     """
 
     @wraps(method)
-    def call(message: QueueMessage, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+    def call(message: QueueMessage[Any], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         message._requested_settlement = lambda later: method(
             later, *args, **kwargs
         )  # no reference to the message: see `__del__`
@@ -88,7 +90,7 @@ def _remember_settlement_call[**P, R](method: SettleMethod[P, R]) -> SettleMetho
     return inspect.markcoroutinefunction(call)
 
 
-class QueueMessage:
+class QueueMessage[V = bytes | None]:
     """A message that is leased to this queue consumer. Acknowledge or reject it once, with one of its methods or with
     ``async with``:
 
@@ -121,7 +123,7 @@ class QueueMessage:
     )
 
     key: bytes | None = None
-    value: bytes | None
+    value: V
     headers: tuple[tuple[str, bytes], ...] = ()
     timestamp_ms: int | None = None
     """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
@@ -130,7 +132,7 @@ class QueueMessage:
     _key_run: KeyOrder | None = None
     """The messages with the same key that were leased with this one. It is set while this is the key's current message.
     """
-    _requested_settlement: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
+    _requested_settlement: Callable[[QueueMessage[Any]], Coroutine[Any, Any, object]] | None = None
     """The settlement that the application has called but not yet awaited."""
     _settle_error: RaftmqError | None = None
     """The error that rejected the last settlement."""
@@ -155,7 +157,8 @@ class QueueMessage:
         self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
         record = wire.record
-        self.value = record.value or (b"" if record.HasField("value") else None)
+        value: Any = record.value or (b"" if record.HasField("value") else None)
+        self.value = value
         if record.HasField("key"):
             self.key = record.key
         if record.headers:
@@ -183,6 +186,11 @@ class QueueMessage:
     def group(self) -> str:
         """The name of the work queue (queue group) that the message was delivered to."""
         return self._worker.group
+
+    @property
+    def id(self) -> str | None:
+        """The id that the sender gave the record, or None. See `NewRecord`."""
+        return id_in(self.headers)
 
     @property
     def time_ms(self) -> int:
@@ -238,13 +246,13 @@ class QueueMessage:
             await self._settle(SettleKind.RELEASE)
 
     @_remember_settlement_call
-    async def retry(self, *, delay_ms: int | None = None, error: str | BaseException = "") -> bool:
+    async def retry(self, *, delay_ms: Duration | None = None, error: str | BaseException = "") -> bool:
         """Mark the message as failed, and redeliver it after `delay_ms`, or after the queue's back-off if that is None.
 
         `error` is a text or an exception that describes the failure for operators, and its first 1,024 bytes are kept.
         Returns False if the message has failed too often and was parked or dropped, according to the group's settings.
         """
-        result = await self._settle(SettleKind.RETRY, delay_ms=delay_ms, error=error)
+        result = await self._settle(SettleKind.RETRY, delay_ms=to_ms(delay_ms), error=error)
         return not result.is_at_end
 
     @_remember_settlement_call
@@ -255,7 +263,7 @@ class QueueMessage:
         """
         await self._settle(SettleKind.PARK, reason=reason, error=error)
 
-    async def extend(self, lease_ms: int | None = None, *, alone: bool = False) -> None:
+    async def extend(self, lease_ms: Duration | None = None, *, alone: bool = False) -> None:
         """Extend the lease (visibility timeout) to `lease_ms` from now (100 ms to 12 h), or by the queue's lease time
         if that is None.
 
@@ -265,6 +273,7 @@ class QueueMessage:
         before, down to 0. All later calls then behave as `alone`, and the worker stops extending the lease
         automatically.
         """
+        lease_ms = to_ms(lease_ms)
         low = 0 if alone else LEASE_MS_MIN
         if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
             raise InvalidArgument(f"must be between {low} and {LEASE_MS_MAX}, not {lease_ms}", field="lease_ms")
@@ -496,7 +505,7 @@ class QueueMessage:
 
 
 async def ack_and_publish(
-    messages: Sequence[QueueMessage], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
+    messages: Sequence[QueueMessage[Any]], records: Sequence[NewRecord], processed_keys: Sequence[bytes], acks: Acks
 ) -> AckReceipt:
     """Atomically acknowledge `messages` and publish `records`, for `QueueWorker.ack_and_publish`.
 
@@ -519,13 +528,13 @@ async def ack_and_publish(
     return receipt
 
 
-async def wait_for_records(messages: Sequence[QueueMessage]) -> None:
+async def wait_for_records(messages: Sequence[QueueMessage[Any]]) -> None:
     """Wait until the records that were enqueued for `messages` are stored. Raises the error of one that has failed."""
     for message in messages:
         await message._wait_for_records()
 
 
-async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
+async def wait_for_earlier_acks(messages: Sequence[QueueMessage[Any]]) -> None:
     """Wait until all earlier messages with the same keys are acknowledged.
 
     Raises LeaseExpired if one of them may be redelivered instead.
@@ -533,23 +542,6 @@ async def wait_for_earlier_acks(messages: Sequence[QueueMessage]) -> None:
     for message in messages:
         if message._key_run is not None:
             await message._key_run.wait_for_earlier_acks()
-
-
-def describe_error(error: BaseException) -> str:
-    """Return the text by which operators tell this error from others: its type and message, and those of its cause or
-    of the errors that it groups.
-    """
-    if isinstance(error, BaseExceptionGroup):
-        return "; ".join(dict.fromkeys(map(describe_error, error.exceptions)))
-    cause = error.__cause__
-    return _type_and_message(error) + ("" if cause is None else f" (caused by {_type_and_message(cause)})")
-
-
-def _type_and_message(error: BaseException) -> str:
-    try:
-        return f"{type(error).__name__}: {error}"
-    except Exception:  # noqa: BLE001  the message needs its verdict even if the error's `__str__` is broken
-        return type(error).__name__
 
 
 def _checked_error_text(error: object, reason: object, delay_ms: object) -> str:
@@ -570,6 +562,6 @@ def _may_have_lost_lease(error: BaseException) -> bool:
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
 
 
-def _mark_all_finished(messages: Sequence[QueueMessage]) -> None:
+def _mark_all_finished(messages: Sequence[QueueMessage[Any]]) -> None:
     for message in messages:
         message._mark_finished()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from operator import attrgetter
+from typing import Any
 
 from raftmq.client.mailbox import Mailbox
 from raftmq.client.queues.acknowledgements import Settler
@@ -13,7 +15,11 @@ from raftmq.client.queues.key_ordering import SameKeySequence, first_per_key
 from raftmq.client.queues.leases import LeaseRenewer
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.prefetch import IDLE_S, Demand
+from raftmq.client.values import Codec
+from raftmq.client.verdicts import InvalidValue
 from raftmq.errors import RaftmqError
+
+_log = logging.getLogger("raftmq.queue")
 
 YIELD_S = 0.01
 """How long the application gets messages without a wait, before the event loop has a turn to receive and
@@ -24,8 +30,11 @@ _delivery_of = attrgetter("delivery")
 class PrefetchBuffer:
     """The ready messages of one worker, and how many more it wants. Any thread may call `take`."""
 
-    def __init__(self, settler: Callable[[int], Settler], prefetch: int | None, lease_ms: int | None) -> None:
+    def __init__(
+        self, settler: Callable[[int], Settler], prefetch: int | None, lease_ms: int | None, codec: Codec | None = None
+    ) -> None:
         self.settler = settler
+        self._codec = codec
         self.loop = asyncio.get_running_loop()
         self.mailbox = Mailbox.of(self.loop)
         self.demand = Demand(prefetch)
@@ -54,7 +63,7 @@ class PrefetchBuffer:
 
     # -- for the application
 
-    def take(self, now: float) -> QueueMessage | None:
+    def take(self, now: float) -> QueueMessage[Any] | None:
         """Return the next message whose lease is certainly valid, or None. The caller must then call `refill_soon`.
 
         Other workers may already have the messages before it. Those are released, because their lease may still be
@@ -71,9 +80,23 @@ class PrefetchBuffer:
             ):
                 delivery.taken = now
                 self.demand.note_delivered(now)
-                return message
-            self.mailbox.post(self.release, [message])
+                if self._codec is None or self._decode(message, self._codec):
+                    return message
+            else:
+                self.mailbox.post(self.release, [message])
         return None
+
+    def _decode(self, message: QueueMessage[Any], codec: Codec) -> bool:
+        """Parse the message's value, or dead-letter the message and return False.
+
+        This happens when its turn has come, so that it does not overtake an earlier message with its key.
+        """
+        try:
+            message.value = codec.decode(message.value)
+        except InvalidValue as error:
+            self.mailbox.post(self._settle_in_background, _dead_letter(message, error))
+            return False
+        return True
 
     def refill_soon(self, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Have the event loop replace the messages that were taken. `schedule` gets a call to it from this thread."""
@@ -184,7 +207,10 @@ class PrefetchBuffer:
 
     def release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]:
         """Release messages that the application has not seen, in the background."""
-        task = asyncio.create_task(_release_all(messages))
+        return self._settle_in_background(_release_all(messages))
+
+    def _settle_in_background(self, settling: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(settling)
         self._release_tasks.add(task)
         task.add_done_callback(self._release_tasks.discard)
         return task
@@ -241,6 +267,15 @@ class PrefetchBuffer:
         self._release_beyond(0)
         for poll in self.long_polls:
             poll.cancel()
+
+
+async def _dead_letter(message: QueueMessage, error: InvalidValue) -> None:
+    try:
+        await message.park(error.reason, error=error.__cause__ or error)
+    except RaftmqError as failure:
+        _log.warning("%r is %s, and could not be dead-lettered: %r", message, error.reason, failure)
+    else:
+        _log.warning("%r is %s, and is now a dead letter", message, error.reason)
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:

@@ -16,6 +16,7 @@ from raftmq.client.queues.acknowledgements import tokens_of
 from raftmq.client.queues.leases import Lease
 from raftmq.client.queues.message import MessageOwner, QueueMessage
 from raftmq.client.retry import RetryCheck
+from raftmq.client.values import Codec
 from raftmq.common import rpc_methods
 from raftmq.errors import (
     RaftmqError,
@@ -39,6 +40,7 @@ class WorkerSettings:
     unavailable_timeout_ms: int
     key_run_max: int = 1
     create_group: bool = True
+    codec: Codec | None = None
 
 
 class ReceiveCalls:
@@ -137,4 +139,5 @@ class ReceiveCalls:
         self.has_received = self.has_received or bool(response.messages)
         lease = Lease(response.lease.ToMilliseconds(), leased, is_suspect=response.is_suspect, received_at=loop.time())
         lease.message_bytes = response.ByteSize() // max(1, len(response.messages))
-        return list(map(QueueMessage, repeat(self._worker), response.messages[:], repeat(lease)))
+        kind: type[QueueMessage] = QueueMessage
+        return list(map(kind, repeat(self._worker), response.messages[:], repeat(lease)))

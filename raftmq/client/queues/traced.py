@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
 from time import time_ns
+from typing import Any
 
 from raftmq.client.callbacks import is_async
 from raftmq.client.queues.handler_loop import Handle
@@ -16,7 +17,7 @@ from raftmq.client.tracing import (
 )
 
 
-class TracedWorker(QueueWorker):
+class TracedWorker(QueueWorker[Any]):
     """A worker that traces receiving and processing. Retried messages and dead letters stay in their original trace."""
 
     async def _next_message(self) -> QueueMessage:

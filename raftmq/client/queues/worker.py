@@ -25,13 +25,14 @@ from raftmq.client.queues.polling import Poller
 from raftmq.client.queues.prefetch_buffer import PrefetchBuffer
 from raftmq.client.queues.receive_calls import WorkerSettings
 from raftmq.client.queues.stop_limit import ShutdownTimeout
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.types import Acks, NewRecord
 from raftmq.errors import InvalidArgument
 
 _log = logging.getLogger("raftmq.queue")
 
 
-class QueueWorker:
+class QueueWorker[V = bytes | None]:
     """Consumes messages from a work queue (queue group). Create it with `Client.queue`, and use it in an ``async with``
     block.
 
@@ -91,14 +92,14 @@ class QueueWorker:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> QueueMessage:
+    async def __anext__(self) -> QueueMessage[V]:
         """Return the next message, waiting for as long as it takes."""
         self._loop_affinity.check()
         if self._buffer.is_yield_due():
             await asyncio.sleep(0)
         return await self._next_message()
 
-    async def _next_message(self) -> QueueMessage:
+    async def _next_message(self) -> QueueMessage[V]:
         """Return the next message, and suspend only if none is ready."""
         buffer = self._buffer
         now = buffer.loop.time()
@@ -111,7 +112,7 @@ class QueueWorker:
         message._hold(id(asyncio.current_task()))
         return message
 
-    def _take_on_thread(self, wait: Callable[[], bool]) -> QueueMessage | None:
+    def _take_on_thread(self, wait: Callable[[], bool]) -> QueueMessage[V] | None:
         """Return the next message to another thread, or None if `wait` returns False. It must block until a message is
         ready.
         """
@@ -126,18 +127,18 @@ class QueueWorker:
         message._hold(get_ident())
         return message
 
-    async def get(self, timeout_ms: int) -> QueueMessage | None:
+    async def get(self, timeout_ms: Duration) -> QueueMessage[V] | None:
         """Return the next message, or None if none arrives within `timeout_ms`."""
         self._loop_affinity.check()
         if self._buffer.is_yield_due():
             await asyncio.sleep(0)  # outside the timeout, which must not hide a message that is ready
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with asyncio.timeout(to_ms(timeout_ms) / 1000):
                 return await self._next_message()
         except TimeoutError, StopAsyncIteration:
             return None
 
-    async def polled(self, timeout_ms: int) -> None:
+    async def polled(self, timeout_ms: Duration) -> None:
         """Wait until a message is available, all partitions have been polled and found empty, or `timeout_ms` passes.
 
         Call this before `get` to take existing messages without waiting for new ones.
@@ -147,14 +148,14 @@ class QueueWorker:
         buffer.demand.leave(buffer.loop.time())
         buffer.wake_pollers()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with asyncio.timeout(to_ms(timeout_ms) / 1000):
                 while self._poller.unpolled_partitions and not (buffer.ready or buffer.error or buffer.is_closing):
                     buffer.changed.clear()
                     await buffer.changed.wait()
 
     async def run(
         self,
-        handle: Callable[[QueueMessage], object],
+        handle: Callable[[QueueMessage[V]], object],
         *,
         concurrency: int = 1,
         stop: asyncio.Event | None = None,
@@ -186,7 +187,7 @@ class QueueWorker:
 
     async def ack_and_publish(
         self,
-        messages: Sequence[QueueMessage],
+        messages: Sequence[QueueMessage[V]],
         records: Sequence[NewRecord],
         *,
         processed_keys: Sequence[bytes] = (),
@@ -212,7 +213,9 @@ class QueueWorker:
 
     async def __aenter__(self) -> Self:
         with self._loop_affinity.bind_while_opening():
-            self._buffer = PrefetchBuffer(self._settler, self._settings.prefetch, self._settings.lease_ms)
+            self._buffer = PrefetchBuffer(
+                self._settler, self._settings.prefetch, self._settings.lease_ms, self._settings.codec
+            )
             self._leases = self._buffer.leases
             self._acks = BackgroundAcks(self._buffer, self._shutdown_timeout)
             self._poller = Poller(self._router, self, self._settings, self._buffer)

@@ -29,9 +29,10 @@ from raftmq.client.consuming.membership import Partition
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.queues.acknowledgements import Settler
 from raftmq.client.queues.message import QueueMessage, wait_for_earlier_acks, wait_for_records
+from raftmq.client.times import Duration, Time
 from raftmq.client.transactions.manager import TransactionManager, TransactionSettings
 from raftmq.client.transactions.producer import TransactionProducer
-from raftmq.client.types import ConsumedRecord, Headers, RecordReceipt
+from raftmq.client.types import ConsumedRecord, Headers, Key, RecordReceipt, Value
 from raftmq.errors import FencedProducer, InvalidArgument, Outcome, RaftmqError, TransactionAborted, with_outcome
 from raftmq.v1 import types_pb2
 
@@ -63,15 +64,15 @@ class Transaction:
     async def send(
         self,
         topic: str,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: Value,
+        key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
-        timestamp_ms: int | None = None,
+        timestamp_ms: Time | None = None,
         *,
-        deliver_at_ms: int = 0,
-        deliver_after_ms: int = 0,
-        expires_at_ms: int = 0,
+        deliver_at_ms: Time = 0,
+        deliver_after_ms: Duration = 0,
+        expires_at_ms: Time = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
         """Append a record to `topic`, and return a future for its receipt. See `Producer.send` for the arguments.
@@ -101,7 +102,7 @@ class Transaction:
             self._manager.raise_failure()
             raise
 
-    async def ack(self, message: QueueMessage) -> None:
+    async def ack(self, message: QueueMessage[Any]) -> None:
         """Acknowledge a queue message as part of this transaction.
 
         If the transaction aborts, the message stays leased and can be retried, which an enclosing ``async with
@@ -112,7 +113,7 @@ class Transaction:
         self._add_message(message)
 
     async def commit_offsets(
-        self, group: str, offsets: Mapping[Partition, int] | ConsumedRecord, *, metadata: CommitMetadata = ""
+        self, group: str, offsets: Mapping[Partition, int] | ConsumedRecord[Any], *, metadata: CommitMetadata = ""
     ) -> None:
         """Commit offsets for a consumer group without members, as part of this transaction.
 

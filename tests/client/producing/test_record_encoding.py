@@ -82,7 +82,7 @@ def test_fast_batch_encoder_gives_the_same_bytes_as_protobuf_for_records_with_he
         [("é" * 129, b"v")],
         [("h", bytes(64 * 1024 + 1))],
         [("h", b"v")] * 257,
-        [("h", "text")],
+        [("h", 7)],
         [(7, b"v")],
         [([], b"v")],
         [("h", b"v", b"more")],

@@ -53,7 +53,7 @@ class _Attempt:
     """An acknowledge-and-publish request, which is kept so that it can be retried."""
 
     messages: Sequence[QueueMessage]
-    records: list[NewRecord]
+    records: list[NewRecord[bytes]]
     keys: list[bytes]
     acks: Acks
     sends: list[Send]

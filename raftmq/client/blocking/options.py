@@ -1,0 +1,37 @@
+"""Declares the options of `Client.producer` and `Client.queue` for the blocking methods that pass them on.
+
+A wrapper with a ``ParamSpec`` would lose the default of the value's type. A test compares these with the signatures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, TypedDict
+
+from raftmq.client.times import Duration
+from raftmq.client.types import Acks
+
+
+class ProducerOptions(TypedDict, total=False):
+    acks: Acks
+    idempotent: bool | None
+    compression: Literal["none", "zstd", "lz4"]
+    linger_ms: float | Duration
+    max_batch_bytes: int
+    max_batch_records: int
+    max_in_flight: int | None
+    buffer_bytes: int
+    delivery_timeout_ms: Duration
+    request_timeout_ms: Duration
+    stream: bool | None
+
+
+class QueueOptions(TypedDict, total=False):
+    worker: str
+    lease_ms: Duration | None
+    prefetch: int | None
+    max_bytes: int
+    partitions: Sequence[int] | None
+    unavailable_timeout_ms: Duration
+    key_run_max: int
+    create_group: bool

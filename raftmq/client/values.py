@@ -1,0 +1,188 @@
+"""Converts the values, keys and headers of Python programs to bytes, and values back to their types.
+
+Text is UTF-8, and a protobuf message has its wire format. Pydantic converts every other type to and from JSON. It is an
+optional dependency, and is imported when such a type is first used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from functools import lru_cache, partial
+from types import NoneType
+from typing import Any, Union, cast, get_args, get_origin
+
+from google.protobuf.message import Message
+
+from raftmq.client.types import ConsumedRecord, HeaderPairs, Headers, Key
+from raftmq.client.verdicts import InvalidValue
+from raftmq.errors import InvalidArgument
+
+UNTYPED: Any = None
+"""The default of the argument ``value``, with which values are not parsed."""
+_RAW = (bytes, NoneType, bytearray, memoryview)
+
+
+class Codec:
+    """Converts the values of one type. None is a record without a value, and only fits a type such as ``Order | None``.
+
+    Raises InvalidArgument if the type cannot be converted, and ModuleNotFoundError if it needs the missing pydantic.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self._name = kind.__name__ if isinstance(kind, type) else str(kind)
+        members = get_args(kind) if get_origin(kind) is Union else (kind,)
+        self._is_optional = NoneType in members
+        others = [member for member in members if member is not NoneType]
+        self._dump, self._load = _converters(others[0] if len(others) == 1 else kind)
+
+    def encode(self, value: object) -> bytes | None:
+        """Encode `value`. Raises InvalidArgument if it does not have this type."""
+        if value is None and self._is_optional:
+            return None
+        try:
+            return self._dump(self._require(value))
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument(f"must be a valid {self._name}: {error}", field="value") from error
+
+    def decode(self, data: bytes | None) -> Any:
+        """Parse `data`. Raises InvalidValue."""
+        if data is None and self._is_optional:
+            return None
+        try:
+            return self._load(self._require(data))
+        except Exception as error:  # the application's validators may raise anything
+            raise InvalidValue(f"not a valid {self._name}") from error
+
+    def decode_record(self, record: ConsumedRecord) -> ConsumedRecord[Any]:
+        """Return `record` with its value parsed. If that fails, reading the result's ``value`` raises InvalidValue."""
+        try:
+            return tuple.__new__(type(record), (*record[:4], self.decode(record.value), *record[5:]))
+        except InvalidValue as error:
+            return _InvalidRecord.of(record, error)
+
+    @staticmethod
+    def _require[T](value: T | None) -> T:
+        if value is None:
+            raise ValueError("the record has no value")
+        return value
+
+
+class _InvalidRecord(ConsumedRecord[Any]):
+    """A record whose value did not parse. Iteration returns it like any other, so that nothing is skipped unseen."""
+
+    _error: InvalidValue
+    _topic_id: int
+
+    @classmethod
+    def of(cls, record: ConsumedRecord, error: InvalidValue) -> _InvalidRecord:
+        invalid = cls(*record)
+        invalid._error, invalid._topic_id = error, record.topic_id
+        return invalid
+
+    @property
+    def value(self) -> Any:
+        raise InvalidValue(self._error.reason) from self._error.__cause__
+
+    @property
+    def topic_id(self) -> int:
+        return self._topic_id
+
+
+def codec_for(kind: object) -> Codec | None:
+    """Return the codec for the argument ``value`` of a producer or reader, or None if it uses bytes."""
+    return None if kind is UNTYPED else Codec(kind)
+
+
+def value_bytes(value: object) -> bytes | None:
+    """Encode a value by its own type. Raises InvalidArgument."""
+    if isinstance(value, _RAW):
+        return cast("bytes | None", value)
+    if isinstance(value, str | Message) or is_dataclass(value) or hasattr(value, "__pydantic_serializer__"):
+        kind: type = str if isinstance(value, str) else type(value)
+        return _codec_of_class(kind).encode(value)
+    raise InvalidArgument(
+        f"must be bytes, str, a dataclass, a pydantic model or a protobuf message, not {type(value).__name__}",
+        field="value",
+    )
+
+
+def key_bytes(key: Key) -> bytes | None:
+    """Encode a key. Raises InvalidArgument."""
+    if isinstance(key, _RAW):
+        return key
+    try:
+        return str.encode(key)
+    except TypeError, ValueError:
+        raise InvalidArgument(f"must be bytes or a valid str, not {type(key).__name__}", field="key") from None
+
+
+def header_pairs(headers: Headers) -> HeaderPairs:
+    """Return headers as pairs of a name and bytes. Raises InvalidArgument."""
+    if not headers:
+        return ()
+    pairs = []
+    for pair in headers if type(headers) in (list, tuple) else _header_items(headers):
+        match pair:
+            case (str(), bytes()):
+                pairs.append(pair)
+            case (str(name), str(text)):
+                pairs.append((name, _header_bytes(text)))
+            case _:
+                raise _headers_error()
+    return cast("HeaderPairs", pairs)
+
+
+def _header_items(headers: Any) -> list[Any]:
+    try:
+        return list(headers.items() if isinstance(headers, Mapping) else headers)
+    except TypeError:
+        raise _headers_error() from None
+
+
+def _header_bytes(text: str) -> bytes:
+    try:
+        return text.encode()
+    except ValueError:
+        raise _headers_error() from None
+
+
+def _headers_error() -> InvalidArgument:
+    return InvalidArgument("must be a mapping or pairs of a name (str) and a value (bytes or str)", field="headers")
+
+
+@lru_cache(1024)
+def _codec_of_class(kind: type) -> Codec:
+    return Codec(kind)
+
+
+def _converters(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    if kind is bytes:
+        return bytes.__bytes__, bytes
+    if kind is str:
+        return str.encode, bytes.decode
+    if isinstance(kind, type) and issubclass(kind, Message):
+        return partial(_dump_protobuf, kind), kind.FromString
+    return _json_converters(kind)
+
+
+def _dump_protobuf(kind: type[Message], value: object) -> bytes:
+    if not isinstance(value, kind):
+        raise TypeError(f"it is a {type(value).__name__}")
+    return value.SerializeToString()
+
+
+def _json_converters(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    try:
+        from pydantic import PydanticUserError, TypeAdapter
+    except ModuleNotFoundError:
+        text = f"values of {kind!r} need pydantic: install raftmq-client with its extra 'typed'"
+        raise ModuleNotFoundError(text, name="pydantic") from None
+    if not (isinstance(kind, type) or type(kind).__module__ in ("types", "typing")):
+        raise InvalidArgument(f"must be a type, not {kind!r}", field="value")
+    try:
+        adapter = TypeAdapter(kind)
+    except PydanticUserError as error:
+        raise InvalidArgument(f"values of {kind!r} cannot be converted to JSON", field="value") from error
+    # These options write what `validate_json` reads, and reject a value of another type.
+    return partial(adapter.dump_json, by_alias=True, round_trip=True, warnings="error"), adapter.validate_json

@@ -1,0 +1,155 @@
+"""Tests text, mappings of headers, times and typed values, in both clients."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from google.protobuf.wrappers_pb2 import Int64Value, StringValue
+from pydantic import BaseModel, Field
+
+import raftmq
+from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
+from raftmq.client.blocking.options import ProducerOptions, QueueOptions
+from raftmq.client.values import Codec
+from raftmq.common import rpc_methods
+from tests.support.client.either_client import block, done, following, on_client
+from tests.support.errors import field
+
+pytestmark = pytest.mark.extended
+both_clients = pytest.mark.parametrize("kind", ["asyncio", "blocking"])
+
+
+@dataclass
+class Order:
+    id: str
+    cents: int
+
+
+class Refund(BaseModel):
+    order_id: str = Field(alias="orderId")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "data"),
+    [
+        (str, "süß", "süß".encode()),
+        (bytes, b"\xff", b"\xff"),
+        (Order, Order("a", 1), b'{"id":"a","cents":1}'),
+        (Refund, Refund(orderId="a"), b'{"orderId":"a"}'),
+        (Order | Refund, Refund(orderId="a"), b'{"orderId":"a"}'),
+        (list[int], [1], b"[1]"),
+        (Int64Value, Int64Value(value=1), b"\x08\x01"),
+        (Int64Value | None, None, None),
+        (Order | None, None, None),
+    ],
+)
+def test_value_survives_encoding(kind, value, data):
+    assert Codec(kind).encode(value) == data
+    assert Codec(kind).decode(data) == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Order, "a"), (Order, Order("a", "1")), (Order, None), (Int64Value, StringValue()), (str, 1), (bytes, 1)],
+)
+def test_value_of_another_type_is_not_encoded(kind, value):
+    with pytest.raises(InvalidArgument, check=field("value")):
+        Codec(kind).encode(value)
+
+
+@pytest.mark.parametrize("kind", [Order("a", 1), "Order", len, raftmq.Client])
+def test_what_is_no_convertible_type_is_rejected(kind):
+    with pytest.raises(InvalidArgument, check=field("value")):
+        Codec(kind)
+
+
+def test_only_json_needs_pydantic(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    assert Codec(str).decode(b"a") == "a"
+    assert Codec(Int64Value).decode(b"") == Int64Value()
+    with pytest.raises(ModuleNotFoundError, match="extra 'typed'"):
+        Codec(Order)
+
+
+@pytest.mark.parametrize(
+    ("options", "method", "own"),
+    [(ProducerOptions, raftmq.Client.producer, ()), (QueueOptions, raftmq.Client.queue, ("group",))],
+)
+def test_blocking_client_declares_the_options_of_the_asynchronous_one(options, method, own):
+    parameters = inspect.signature(method).parameters
+    declared = {name: annotation.__forward_arg__ for name, annotation in options.__annotations__.items()}
+    assert declared == {
+        name: one.annotation for name, one in parameters.items() if name not in ("self", "topic", "value", *own)
+    }
+
+
+@both_clients
+async def test_text_mappings_and_times_are_stored_as_bytes_and_milliseconds(cluster, kind):
+    cluster.create("t")
+    noon = datetime(2040, 1, 1, 12, tzinfo=UTC)
+    record = NewRecord("ü", "k", {"a": "1", "b": b"2"}, noon, expires_at_ms=noon, deliver_after_ms=timedelta(hours=1))
+
+    async def program(client):
+        async with block(client.producer("t", linger_ms=timedelta(0))) as producer:
+            await done(
+                producer.send(*record[:2], 0, *record[2:4], expires_at_ms=noon, deliver_after_ms=timedelta(hours=1))
+            )
+            await done(producer.send_batch([record], 0))
+        await done(client.send_once("t", [record], message_id="m", timeout_ms=timedelta(minutes=1)))
+        async with block(client.transaction("x", timeout_ms=timedelta(minutes=1))) as transaction:
+            await done(transaction.send("t", *record[:2], 0, *record[2:4]))
+        async with block(client.consumer("t", start=0, max_wait_ms=timedelta(seconds=1))) as consumer:
+            return [await following(consumer) for _ in range(4)]
+
+    records = await on_client(kind, cluster, program)
+    noon_ms = int(noon.timestamp() * 1000)
+    assert {record[3:7] for record in records} == {(b"k", "ü".encode(), (("a", b"1"), ("b", b"2")), noon_ms)}
+    [once] = [request for request in cluster.requests(rpc_methods.PRODUCE) if request.message_id]
+    assert (once.delays_ms, once.records[0].expires_at_ms) == ([3_600_000], noon_ms)
+
+
+@both_clients
+@pytest.mark.parametrize("options", [{"start": 0}, {"group": "g"}])
+async def test_consumer_returns_a_record_that_does_not_parse_and_raises_at_its_value(cluster, kind, options):
+    cluster.create("t")
+
+    async def program(client):
+        async with block(client.producer("t", value=Order)) as producer:
+            await done(producer.send(Order("a", 1)))
+            await done(producer.send(b"junk"))
+            await done(producer.send_batch([NewRecord(Order("b", 2))]))
+            with pytest.raises(InvalidArgument, check=field("value")):
+                await done(producer.send("text"))
+        async with block(client.consumer("t", value=Order, **options)) as consumer:
+            return [await following(consumer) for _ in range(3)]
+
+    first, junk, last = await on_client(kind, cluster, program)
+    assert (first.value, last.value) == (Order("a", 1), Order("b", 2))
+    assert (junk.offset, junk.topic_id) == (1, first.topic_id)
+    with pytest.raises(InvalidValue, match="not a valid Order"):
+        _ = junk.value
+
+
+@both_clients
+@pytest.mark.parametrize("key_run_max", [1, 10])
+async def test_queue_message_that_does_not_parse_is_a_dead_letter_at_once(cluster, client, kind, key_run_max):
+    await client.admin.create_topic("t", partitions=1, queue_groups={"g": QueueSettings(ordered_by_key=True)})
+    values = [Order("a", 1), b'{"id":"b"}', None, Order("c", 3)]
+    await client.send_once("t", [NewRecord(value, "k") for value in values], message_id="m")
+
+    async def program(client):
+        seen = []
+        async with block(client.queue("t", "g", value=Order, key_run_max=key_run_max)) as worker:
+            for _ in range(2):
+                async with block(await following(worker)) as message:
+                    seen.append(message.value)
+        return seen
+
+    assert await on_client(kind, cluster, program) == [Order("a", 1), Order("c", 3)]
+    (incomplete, empty), _ = await client.queues.peek("t", "g", 0)
+    assert (incomplete.offset, incomplete.reason, empty.offset) == (1, "not a valid Order", 2)
+    assert "cents" in incomplete.error
