@@ -29,6 +29,7 @@ from raftmq.client.consuming.group_options import GroupOptions, group_consumer
 from raftmq.client.consuming.table import Table, TableOptions
 from raftmq.client.consuming.traced import TracedConsumer
 from raftmq.client.net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
+from raftmq.client.net.health import is_any_node_ready
 from raftmq.client.net.login import Secret, create_session
 from raftmq.client.net.protobuf_conversion import in_range
 from raftmq.client.net.router import MetadataCache, Router
@@ -69,8 +70,9 @@ _CLIENT_ID = re.compile(r"[!-~]{0,128}")
 
 
 def connect(
-    addresses: str | Sequence[str],
+    addresses: str | Sequence[str] | None = None,
     *,
+    lazy: bool = False,
     connect_timeout_ms: Duration = 10_000,
     retry: RetryPolicy | None = None,
     address_map: AddressMap | None = None,
@@ -82,9 +84,13 @@ def connect(
 ) -> Client:
     """Create a client for the cluster at `addresses`, given as "host:port,host:port" or as a list.
 
+    Without `addresses`, they come from the environment variable ``RAFTMQ_BOOTSTRAP``, and `tls` from ``RAFTMQ_TLS``.
+
     Entering the client with ``async with`` fetches the cluster's node list from any of the addresses. Later requests go
     to those nodes, so one address is enough if it responds at that time.
 
+    - lazy: connect on first use instead, so that the program can start while the cluster is down. Producers then open
+      too, and hold their records until a node answers.
     - connect_timeout_ms: how long entering may take before the last error is raised.
     - retry: the back-off between attempts, and an optional function to call before each wait.
     - address_map: a function from the host and port that a node advertises to the host and port to dial instead. It is
@@ -108,7 +114,10 @@ def connect(
         raise InvalidArgument("must have 1 to 128 printable characters, without spaces", field="client_id")
     if address_map is not None and is_async(address_map):
         raise InvalidArgument("must be a regular function, not a coroutine function", field="address_map")
-    if not isinstance(addresses, str):
+    if addresses is None:
+        addresses = _addresses_from_environment()
+        tls = tls or os.environ.get("RAFTMQ_TLS") or None
+    elif not isinstance(addresses, str):
         addresses = _join_addresses(addresses)
     credentials = None if tls is None else _load_tls_credentials(tls)
     session = create_session(client_id, user, password, token, credentials)
@@ -121,6 +130,7 @@ def connect(
         address_map=address_map,
         pool=pool,
         open_objects=open_objects,
+        lazy=lazy,
     )
 
 
@@ -136,7 +146,9 @@ class Client(PublishingClient):
         address_map: AddressMap | None,
         pool: ConnectionPool | None = None,
         open_objects: OpenObjects | None = None,
+        lazy: bool = False,
     ) -> None:
+        self._is_lazy = lazy
         self._addresses = addresses
         self._connect_timeout_ms = connect_timeout_ms
         self._retry_policy = retry or RetryPolicy()
@@ -180,6 +192,15 @@ class Client(PublishingClient):
         """
         return self._metadata.clock.time_ms()
 
+    async def ping(self, *, timeout_ms: Duration = 1_000) -> bool:
+        """Return whether a node answers in time, accepts this client and says that it is ready, as ``/readyz`` does.
+
+        This is for health checks. If the result is False, the reason is logged.
+        """
+        timeout_ms = to_ms(timeout_ms)
+        in_range(1, 2**31 - 1, timeout_ms=timeout_ms)
+        return await is_any_node_ready(self._metadata, timeout_ms)
+
     async def list_offsets(
         self,
         topic: str,
@@ -216,6 +237,7 @@ class Client(PublishingClient):
         delivery_timeout_ms: Duration = 120_000,
         request_timeout_ms: Duration = 5_000,
         stream: bool | None = None,
+        wait_if_full: bool = True,
     ) -> Producer[V]:
         """Create a producer for one topic. See `Producer`.
 
@@ -239,6 +261,8 @@ class Client(PublishingClient):
           sides. All producers of a client share the streams, with at most 128 batches or 16 MiB in flight on each. An
           unresponsive partition leaves at least half of that to the others. By default, an idempotent producer uses
           the stream except for a partition's first batch and for retries, and any other producer uses calls.
+        - wait_if_full: with False, a record that a backlog limit rejects fails at once with QueueFull, instead of being
+          retried until there is room. Other errors, such as those of a failover, are still retried.
 
         Raises InvalidArgument, naming the parameter.
         """
@@ -268,6 +292,8 @@ class Client(PublishingClient):
             idempotent=idempotent,
             compression=to_compression(compression),
             stream=stream,
+            wait_if_full=wait_if_full,
+            opens_without_cluster=self._is_lazy,
         )
         kind: type[Producer[V]] = TracedProducer if is_tracing() else Producer
         return kind(
@@ -518,6 +544,8 @@ class Client(PublishingClient):
         return Transaction(self._transactional_ids.manager(id), settings, consumer)
 
     async def __aenter__(self) -> Self:
+        if self._is_lazy:
+            return self
         limit_ms = self._connect_timeout_ms
         reason = Unavailable(f"no answer from {self._addresses} within {limit_ms} ms")
 
@@ -564,6 +592,12 @@ def to_compression(name: str) -> Compression:
     if name not in ("none", "zstd", "lz4"):
         raise InvalidArgument(f'compression must be "none", "zstd" or "lz4", not {name!r}', field="compression")
     return Compression[name.upper()]
+
+
+def _addresses_from_environment() -> str:
+    if addresses := os.environ.get("RAFTMQ_BOOTSTRAP"):
+        return addresses
+    raise InvalidArgument("pass the cluster's addresses, or set RAFTMQ_BOOTSTRAP to them", field="addresses")
 
 
 def _join_addresses(addresses: Sequence[str]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from random import Random
+from random import Random, SystemRandom
 from typing import TYPE_CHECKING
 
 from raftmq.client.callbacks import call
@@ -38,7 +38,8 @@ class RetryPolicy:
 
     initial_ms: int = 20
     max_ms: int = 500
-    rng: Random = field(default_factory=Random, repr=False, compare=False)
+    rng: Random = field(default_factory=SystemRandom, repr=False, compare=False)
+    """The default has no state, so processes that fork with an unused client do not share their request ids."""
     on_wait: OnWait | None = field(default=None, repr=False, compare=False)
 
     def retrying(self, judge: RetryCheck, *, timeout_ms: int, began: float | None = None) -> AsyncRetrying:

@@ -60,6 +60,7 @@ def _wrap_in_own_thread(callback: RebalanceCallback) -> RebalanceCallback:
 class BlockingClient(WithTables):
     """A blocking connection to a cluster. Create it with `connect`, and use it in a ``with`` block."""
 
+    ping = waited(Client.ping)
     list_offsets = waited(Client.list_offsets)
     send_once = waited(Client.send_once)
     publish = waited(Client.publish)
@@ -193,6 +194,8 @@ class BlockingClient(WithTables):
         return self.__enter__()
 
     def __enter__(self) -> Self:
+        if self._inner._is_lazy:
+            return self
         try:
             self._thread.run(self._inner.__aenter__())
         except BaseException:

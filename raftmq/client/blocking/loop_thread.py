@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import copy_context
+from functools import cached_property
 from typing import Any
 from weakref import WeakSet
 
@@ -19,7 +20,8 @@ _threads: WeakSet[LoopThread] = WeakSet()
 
 def _note_fork() -> None:
     for thread in _threads:
-        thread.is_here = False
+        if thread._thread is not None:
+            thread.is_here = False
 
 
 if hasattr(os, "register_at_fork"):
@@ -27,7 +29,7 @@ if hasattr(os, "register_at_fork"):
 
 
 class LoopThread:
-    """Runs an event loop on a daemon thread.
+    """Runs an event loop on a daemon thread, from its first use on. Until then, a child of fork() can use it too.
 
     If an application callback calls ``sys.exit`` on this thread, that would end only the thread. So SystemExit is
     raised instead in every application thread that is waiting for the client, or else in the next one that waits.
@@ -38,8 +40,9 @@ class LoopThread:
         self.is_here = True
         """Whether the thread runs in this process. After fork(), the child has this object but not the thread."""
         _threads.add(self)
-        self._loop = asyncio.new_event_loop()
-        self.mailbox = Mailbox.of(self._loop)
+        self._thread: threading.Thread | None = None
+        self._start_lock = threading.RLock()
+        self._loop: asyncio.AbstractEventLoop
         self._waiter_futures: set[Future[Any]] = set()
         """One future for each application thread that waits in `run`."""
         self._exit_exception: BaseException | None = None
@@ -48,8 +51,16 @@ class LoopThread:
         self._is_exit_pending = False
         """Whether `_exit_exception` still has to be raised in an application thread."""
         self._is_stopping = False
-        self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
-        self._thread.start()
+
+    @cached_property
+    def mailbox(self) -> Mailbox:
+        """The event loop's mailbox. Reading it starts the thread."""
+        with self._start_lock:
+            if self._thread is None:
+                self._loop = asyncio.new_event_loop()
+                self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
+                self._thread.start()
+        return Mailbox.of(self._loop)
 
     def _run_loop(self) -> None:
         while not self._is_stopping:
@@ -125,10 +136,11 @@ class LoopThread:
 
     def stop(self) -> None:
         try:
-            self.run(self._loop.shutdown_asyncgens())
+            self.run(self.mailbox.loop.shutdown_asyncgens())
         finally:
             self._is_stopping = True
             self._loop.call_soon_threadsafe(self._loop.stop)
+            assert self._thread is not None
             self._thread.join()
             self._loop.close()
 

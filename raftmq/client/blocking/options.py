@@ -24,6 +24,7 @@ class ProducerOptions(TypedDict, total=False):
     delivery_timeout_ms: Duration
     request_timeout_ms: Duration
     stream: bool | None
+    wait_if_full: bool
 
 
 class QueueOptions(TypedDict, total=False):

@@ -11,7 +11,12 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from raftmq.client.net.connection_monitor import Link, Options, ThroughputEstimator
-from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling, note_grpc_channel_opening
+from raftmq.client.net.event_loop import (
+    check_loop,
+    is_current_task_cancelling,
+    note_grpc_channel_closed,
+    note_grpc_channel_opening,
+)
 from raftmq.client.net.grpc_process import mocked_clock_problem, without_fork_support
 from raftmq.client.net.login import LoginCall, Metadata, Session
 from raftmq.client.net.produce_stream import Abandon, Done, ProduceStream
@@ -446,6 +451,7 @@ class NodeChannel:
     async def close(self) -> None:
         await self._stream.close()
         await asyncio.gather(*(link.close() for link in self._links), *self._link_close_tasks)
+        note_grpc_channel_closed()
 
 
 class ClientClosed(Unavailable):

@@ -10,9 +10,9 @@ import select
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, NoReturn, Self
 
+from raftmq.client.net.grpc_process import wait_until_grpc_has_stopped
 from raftmq.client.types import ConsumedBatch
 from raftmq.errors import Outcome, Unavailable
 
@@ -22,12 +22,27 @@ class _ForkState:
     """The pid of the process that first opened a channel, or 0 if none has. After fork(), gRPC's threads do not exist
     in the child and their locks stay locked, so calls hang or crash, even on new channels.
     """
+    open_channels = 0
+    may_have_stopped = False
+    """Whether the last channel was closed after the last fork()."""
     is_child = False
-    """Whether this process was made by fork() after this module was imported."""
+    """Whether this process was made by fork() from one in which gRPC was running."""
+
+
+def _before_fork() -> None:
+    """Let the children of a process that has closed all its clients start gRPC afresh."""
+    if _ForkState.may_have_stopped:
+        _ForkState.may_have_stopped = False
+        if not _ForkState.open_channels and wait_until_grpc_has_stopped() and not _ForkState.open_channels:
+            _ForkState.with_channels = 0
+
+
+def _after_fork_in_child() -> None:
+    _ForkState.is_child = bool(_ForkState.with_channels)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=partial(setattr, _ForkState, "is_child", True))
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
 
 
 def check_not_monkey_patched() -> None:
@@ -47,6 +62,12 @@ def note_grpc_channel_opening() -> None:
     check_not_monkey_patched()
     check_fork_safety()
     _ForkState.with_channels = os.getpid()
+    _ForkState.open_channels += 1
+
+
+def note_grpc_channel_closed() -> None:
+    _ForkState.open_channels -= 1
+    _ForkState.may_have_stopped = not _ForkState.open_channels
 
 
 def check_fork_safety() -> None:
@@ -57,8 +78,8 @@ def check_fork_safety() -> None:
 
 def refuse_after_fork() -> NoReturn:
     raise RuntimeError(
-        "raftmq cannot be used after fork() in a child of a process that has connected: connect in the children only, "
-        'or use the "spawn" or "forkserver" start method of multiprocessing'
+        "raftmq cannot be used after fork() in a child of a process that is connected: close all clients before "
+        'forking, or use the "spawn" or "forkserver" start method of multiprocessing'
     )
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 CLOCK_LAG_MAX_S = 0.5
+STOP_POLLS, STOP_POLL_S = 300, 0.01
+_GRPC_THREAD_MARKERS = ("_poll_wrapper", "grpc_", "event_engine", "lifeguard")
 
 _environment_lock = threading.Lock()
 _has_opened_channel = threading.Event()
@@ -51,3 +55,24 @@ def mocked_clock_problem() -> str:
         f"time.time() is {lag_s:.0f} s behind the system's clock, so gRPC's deadlines have already passed: with "
         'freezegun, pass ignore=["asyncio", "grpc", "raftmq"] to freeze_time'
     )
+
+
+def wait_until_grpc_has_stopped() -> bool:
+    """Let gRPC shut down after its last channel was closed, and return whether it has.
+
+    It does that when its last object is freed. Some of them are in reference cycles, and the program may hold others.
+    """
+    gc.collect()
+    for _ in range(STOP_POLLS):
+        if not any(marker in name for name in _thread_names() for marker in _GRPC_THREAD_MARKERS):
+            return True
+        time.sleep(STOP_POLL_S)
+    return False
+
+
+def _thread_names() -> Iterator[str]:
+    """Yield the names of Python's threads and, on Linux, those of all threads."""
+    yield from (thread.name for thread in threading.enumerate())
+    for file in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # the thread has just ended
+            yield file.read_text(errors="replace")

@@ -43,6 +43,8 @@ class ProducerSettings:
     """Whether batches are sent on a ProduceStream instead of in one call each. See ``sender`` for the default, None."""
     in_transaction: bool = False
     """Whether records belong to a transaction, which must not commit if any of them fails."""
+    wait_if_full: bool = True
+    opens_without_cluster: bool = False
 
 
 _CERTAINTY = {Outcome.NOT_APPLIED: 0, Outcome.UNKNOWN: 1, Outcome.APPLIED: 2}

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Self, cast
 
 from raftmq.client.completion.failures import close_at_end_of_block, is_interruption
@@ -26,6 +27,7 @@ from raftmq.client.producing.accumulator import (
 from raftmq.client.producing.receipts import ProducerFailures, ReceiptFuture, Receiver
 from raftmq.client.producing.record_encoding import RECORD_BYTES, check_are_records, encode, encode_batch
 from raftmq.client.producing.sender import PartitionSender, ProducerIdManager, ProducerIdSource
+from raftmq.client.retry import may_retry_read
 from raftmq.client.times import Duration, Time
 from raftmq.client.types import (
     BatchReceipt,
@@ -49,6 +51,7 @@ from raftmq.errors import (
     RaftmqError,
     Unavailable,
     UnknownPartition,
+    with_outcome,
 )
 from raftmq.v1 import broker_pb2
 
@@ -100,6 +103,7 @@ class Producer[V = Value]:
         """The topics of `_cluster_image` when they were last read. A newer mapping may have other limits or partitions.
         """
         self._topic: TopicDescription | None = None
+        """None while no node has answered since the producer was opened."""
         self._max_record_bytes = 0
         self._max_batch_bytes = 0
         self._needs_keys = False
@@ -277,6 +281,8 @@ class Producer[V = Value]:
         """
         await self._take_waiting_records()
         self._check_open()
+        if self._topic is None:
+            await self._find_topic()
         self._refresh_topic()
         check_are_records(records)
         if partition is None and expected_offset is not None:
@@ -362,11 +368,10 @@ class Producer[V = Value]:
             await self._producer_id_source.close()
 
     async def __aenter__(self) -> Self:
-        topic = await self._router.metadata.topic(self.topic)
-        # A partition never accepts a batch that has more records than its depth limit.
-        records = min(self._settings.max_batch_records, topic.max_depth_records or 2**31)
-        self._settings = replace(self._settings, max_batch_records=records)
-        self._apply_topic_limits(topic)
+        if self._settings.opens_without_cluster:
+            await self._try_to_find_topic()
+        else:
+            self._adopt_topic(await self._router.metadata.topic(self.topic))
         self._loop_affinity.bind_to_running_loop()
         self._loop = asyncio.get_running_loop()
         self._loop_id = id(self._loop)
@@ -381,6 +386,32 @@ class Producer[V = Value]:
         await close_at_end_of_block(self.close(), error)
 
     # -- inside
+
+    async def _try_to_find_topic(self) -> None:
+        """Find the topic if the cluster answers soon, so that a wrong name is an error when the producer opens."""
+        try:
+            async with asyncio.timeout(CONFIRM_MS / 1000):
+                self._adopt_topic(await self._router.metadata.topic(self.topic))
+        except TimeoutError:
+            pass
+        except RaftmqError as error:
+            if not error.retriable:
+                raise
+
+    async def _find_topic(self) -> None:
+        """Wait for the cluster for up to the delivery timeout. Raises the last error, with outcome NOT_APPLIED."""
+        find = partial(self._router.metadata.topic, self.topic)
+        try:
+            topic = await self._router.policy.call(find, may_retry_read, timeout_ms=self._settings.delivery_timeout_ms)
+        except RaftmqError as error:
+            raise with_outcome(error, Outcome.NOT_APPLIED) from None
+        self._adopt_topic(topic)
+
+    def _adopt_topic(self, topic: TopicDescription) -> None:
+        # A partition never accepts a batch that has more records than its depth limit.
+        records = min(self._settings.max_batch_records, topic.max_depth_records or 2**31)
+        self._settings = replace(self._settings, max_batch_records=records)
+        self._apply_topic_limits(topic)
 
     async def _wait_for_records(self, *, at_once: bool = False) -> None:
         """Wait until every record queued so far is acknowledged or has failed. With `at_once`, no batch lingers."""
@@ -419,15 +450,29 @@ class Producer[V = Value]:
         is_old = self._loop.time() > self._topic_confirmed_at + TOPIC_AGE_MAX_S
         return is_old and not any(sender.unfinished_batches() for sender in self._senders.values())
 
-    def _on_topic_checked(self, _check: object) -> None:
+    def _start_topic_check(self) -> None:
+        if self._topic is None:
+            check = self._find_topic()
+        else:
+            check = self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
+        self._topic_check = asyncio.create_task(check, name="raftmq-topic-check")
+        self._topic_check.add_done_callback(self._on_topic_checked)
+
+    def _on_topic_checked(self, check: asyncio.Task[None]) -> None:
         """Append the held records once the partition count is current, so that a key does not go to the partition that
         it had before the topic changed. If no node answers soon, the old count stands.
         """
         self._topic_confirmed_at = self._loop.time()
         self._topic_check = None
         held, self._held_records = self._held_records, []
+        error = None if check.cancelled() else check.exception()
         for record, receiver, owner in held:
-            self._append_or_fail(record, receiver, owner)
+            if isinstance(error, RaftmqError):
+                self._buffer_budget.release(record[1])
+                self._fail(error, [receiver], [owner])
+                self._note_finished([owner])
+            else:
+                self._append_or_fail(record, receiver, owner)
 
     def _append_plain(self, value: Any, key: Key, partition: int | None) -> asyncio.Future[RecordReceipt] | None:
         """Append a record on the fast path, which is for records with only a value and an optional key.
@@ -495,10 +540,10 @@ class Producer[V = Value]:
         try:
             if not self._open:
                 raise Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED)
-            if self._topic_check is None and key is not None and partition is None and self._is_topic_check_due():
-                check = self._router.refresh_if_topic_changed(self.topic, CONFIRM_MS)
-                self._topic_check = asyncio.create_task(check, name="raftmq-topic-check")
-                self._topic_check.add_done_callback(self._on_topic_checked)
+            if self._topic_check is None and (
+                self._topic is None or (key is not None and partition is None and self._is_topic_check_due())
+            ):
+                self._start_topic_check()
             if self._topic_check is not None:
                 self._held_records.append((record, receiver, owner))
                 return
@@ -559,14 +604,15 @@ class Producer[V = Value]:
 
     def _check_limits(self, size: int, key: bytes | None, partition: int | None) -> None:
         """Check a record against what the client last heard of the topic. Any thread may call this."""
+        if not isinstance(partition, int | None):
+            raise InvalidArgument(f"must be an integer, not {type(partition).__name__}", field="partition")
         topic = self._cluster_image.topics.get(self.topic) or self._topic
-        assert topic is not None
+        if topic is None:
+            return  # the record's receipt gets any error
         if size > (most := self._record_size_limit(topic)):
             raise _too_large_error(size, most)
         if key is None and not topic.deletes:
             raise self._key_required_error()
-        if not isinstance(partition, int | None):
-            raise InvalidArgument(f"must be an integer, not {type(partition).__name__}", field="partition")
         if partition is not None and not 0 <= partition < len(topic.partitions):
             raise self._unknown_partition_error(len(topic.partitions))
 

@@ -392,7 +392,7 @@ class PartitionSender:
         if isinstance(error, (UnknownTopic, UnknownPartition)):
             # The node that answered may have stale metadata, unless the refreshed metadata says the same.
             return self._router.metadata.image.has_partition(self._topic, self._partition)
-        return error.retriable
+        return error.retriable and (self._settings.wait_if_full or not isinstance(error, QueueFull))
 
     def _is_topic_recreated_error(self, error: RaftmqError) -> bool:
         """Return whether `error` is an UnknownProducer error that occurred because the topic was deleted and

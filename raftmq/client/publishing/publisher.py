@@ -18,7 +18,6 @@ from raftmq.client.net.router import HasHeader, Router
 from raftmq.client.producing.record_encoding import check_acks, delays_of, record_to_proto
 from raftmq.client.publishing.grouping import GroupingSender
 from raftmq.client.publishing.requester import Request, Requester, reply_record
-from raftmq.client.retry import may_retry_read
 from raftmq.client.times import Duration, Time, to_ms
 from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
@@ -26,7 +25,7 @@ from raftmq.client.values import header_pairs
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method
 from raftmq.core.records.batch import generated_id
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, QueueFull, RaftmqError
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 ATTEMPT_TIMEOUT_MS = 10_000
@@ -71,10 +70,11 @@ class _IdempotentRetrier:
     it by message id.
     """
 
-    def __init__(self, router: Router, sender: GroupingSender, timeout_ms: int) -> None:
+    def __init__(self, router: Router, sender: GroupingSender, timeout_ms: int, wait_if_full: bool) -> None:
         self._router = router
         self._sender = sender
         self._timeout_ms = timeout_ms
+        self._wait_if_full = wait_if_full
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
         self._count = 0
@@ -83,7 +83,10 @@ class _IdempotentRetrier:
 
     async def run_with_retries[Result](self, attempt: Callable[[], Awaitable[Result]]) -> Result:
         """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
-        return await self._router.policy.call(attempt, may_retry_read, timeout_ms=self._timeout_ms)
+        return await self._router.policy.call(attempt, self.may_retry, timeout_ms=self._timeout_ms)
+
+    def may_retry(self, error: RaftmqError) -> bool:
+        return error.retriable and (self._wait_if_full or not isinstance(error, QueueFull))
 
     async def send_once[Reply: HasHeader](self, method: Method[Any, Reply], request: Any) -> Reply:
         """Send the request to one node, without retries."""
@@ -138,7 +141,7 @@ class _ExchangePublish:
             if before is None or before.error is not None:
                 self._receipts_by_topic[result.topic] = self._to_topic_receipt(result, before)
         for topic in self._receipts_by_topic.values():
-            if topic.error is not None and topic.error.retriable:
+            if topic.error is not None and self._retrier.may_retry(topic.error):
                 raise topic.error
 
     def _to_topic_receipt(self, result: exchanges_pb2.TopicResult, before: TopicReceipt | None) -> TopicReceipt:
@@ -169,6 +172,7 @@ class PublishingClient:
         message_id: str,
         partition: int | None = None,
         acks: Acks = Acks.ALL,
+        wait_if_full: bool = True,
         timeout_ms: Duration = 30_000,
     ) -> tuple[BatchReceipt, ...]:
         """Append `records`, deduplicated by `message_id`, and return a receipt for each partition.
@@ -196,7 +200,7 @@ class PublishingClient:
             acks=acks.value,
             message_id=message_id,
         )
-        attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms))
+        attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
         reason: RaftmqError | None = None
 
         async def attempt() -> tuple[BatchReceipt, ...]:
@@ -235,6 +239,7 @@ class PublishingClient:
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
+        wait_if_full: bool = True,
         timeout_ms: Duration = 30_000,
     ) -> Published:
         """Publish a record to every topic that `exchange` routes it to.
@@ -252,6 +257,7 @@ class PublishingClient:
             acks=acks,
             message_id=message_id,
             raise_errors=raise_errors,
+            wait_if_full=wait_if_full,
             timeout_ms=timeout_ms,
         )
 
@@ -266,6 +272,7 @@ class PublishingClient:
         acks: Acks = Acks.ALL,
         message_id: str = "",
         raise_errors: bool = True,
+        wait_if_full: bool = True,
         timeout_ms: Duration = 30_000,
     ) -> Published:
         """Publish up to 10,000 records to every topic that `exchange` routes them to, and return each topic's result.
@@ -280,6 +287,7 @@ class PublishingClient:
           has no topics.
         - raise_errors: if any topic fails, raise the first error, with ``failed`` and ``appended`` in its metadata. If
           False, check the result's ``failed``.
+        - wait_if_full: the same as for `Client.producer`.
 
         Raises UnknownExchange, InvalidArgument naming the field, and the last error if no node responded.
         """
@@ -300,7 +308,7 @@ class PublishingClient:
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
-            attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms))
+            attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
             published = await _ExchangePublish(attempts, request).run()
             if raise_errors:
                 raise_failure(published)
