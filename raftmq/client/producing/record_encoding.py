@@ -59,7 +59,7 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
 
 def _set_options(message: types_pb2.Record, record: NewRecord, clock: ClusterClock) -> None:
     if record.id:
-        raise InvalidArgument("only send_once can deduplicate records by their ids", field="id")
+        raise InvalidArgument("a record's id works only in send_once, and without a message_id", field="id")
     deliver_at_ms = delivery_time(
         to_epoch_ms(record.deliver_at_ms, "deliver_at_ms"), to_ms(record.deliver_after_ms), clock
     )

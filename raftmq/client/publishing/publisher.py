@@ -6,29 +6,26 @@ the records or the timeout expires, and each attempt appends only to the topics 
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
-from raftmq.client.net import protobuf_conversion
 from raftmq.client.net.protobuf_conversion import validating_constructor
-from raftmq.client.net.router import HasHeader, Router
-from raftmq.client.producing.record_encoding import check_acks, delays_of, record_to_proto
+from raftmq.client.net.router import Router
+from raftmq.client.producing.record_encoding import check_acks, check_are_records, delays_of, record_to_proto
 from raftmq.client.publishing.grouping import GroupingSender
+from raftmq.client.publishing.record_ids import append_with_ids
 from raftmq.client.publishing.requester import Request, Requester, reply_record
+from raftmq.client.publishing.retrier import IdempotentRetrier
 from raftmq.client.times import Duration, Time, to_ms
 from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
 from raftmq.client.values import header_pairs
 from raftmq.common import grpc_status, rpc_methods
-from raftmq.common.rpc import Method
 from raftmq.core.records.batch import generated_id
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, QueueFull, RaftmqError
-from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError
+from raftmq.v1 import broker_pb2, exchanges_pb2
 
-ATTEMPT_TIMEOUT_MS = 10_000
 ROUTING_KEY = "raftmq-routing-key"
 """The header that holds the routing key with which a record was published."""
 
@@ -65,52 +62,10 @@ def raise_failure(published: Published) -> None:
     raise error
 
 
-class _IdempotentRetrier:
-    """Retries a request even if an earlier attempt may have been applied, which is safe because the broker deduplicates
-    it by message id.
-    """
-
-    def __init__(self, router: Router, sender: GroupingSender, timeout_ms: int, wait_if_full: bool) -> None:
-        self._router = router
-        self._sender = sender
-        self._timeout_ms = timeout_ms
-        self._wait_if_full = wait_if_full
-        self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time()
-        self._count = 0
-        self.outcome = Outcome.NOT_APPLIED
-        """The combined outcome of the failed attempts: UNKNOWN once any of them may have been applied."""
-
-    async def run_with_retries[Result](self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """Retry `attempt` until it succeeds or the timeout expires, and return its result."""
-        return await self._router.policy.call(attempt, self.may_retry, timeout_ms=self._timeout_ms)
-
-    def may_retry(self, error: RaftmqError) -> bool:
-        return error.retriable and (self._wait_if_full or not isinstance(error, QueueFull))
-
-    async def send_once[Reply: HasHeader](self, method: Method[Any, Reply], request: Any) -> Reply:
-        """Send the request to one node, without retries."""
-        self._count += 1
-        spent_ms = int((self._loop.time() - self._began) * 1000)
-        left_ms = min(max(1, self._timeout_ms - spent_ms), ATTEMPT_TIMEOUT_MS)
-        return await self._sender.send(method, request, left_ms)
-
-    def note_failure(self, error: RaftmqError) -> None:
-        """Record a failed attempt, and update `error` to say whether any attempt so far may have been applied."""
-        if error.outcome is not Outcome.NOT_APPLIED:
-            self.outcome = Outcome.UNKNOWN
-        if error.outcome is not Outcome.APPLIED:
-            error.outcome = self.outcome
-
-    def receipt(self, wire: types_pb2.Receipt) -> BatchReceipt:
-        latency_us = int((self._loop.time() - self._began) * 1_000_000)
-        return protobuf_conversion.receipt(wire, latency_us=latency_us, attempts=self._count)
-
-
 class _ExchangePublish:
     """Tracks one publish to an exchange across retries, and keeps the best result for each destination topic."""
 
-    def __init__(self, attempts: _IdempotentRetrier, request: exchanges_pb2.PublishRequest) -> None:
+    def __init__(self, attempts: IdempotentRetrier, request: exchanges_pb2.PublishRequest) -> None:
         self._retrier = attempts
         self._request = request
         self._receipts_by_topic: dict[str, TopicReceipt] = {}
@@ -169,30 +124,43 @@ class PublishingClient:
         topic: str,
         records: Sequence[NewRecord],
         *,
-        message_id: str,
+        message_id: str = "",
         partition: int | None = None,
         acks: Acks = Acks.ALL,
         wait_if_full: bool = True,
         timeout_ms: Duration = 30_000,
     ) -> tuple[BatchReceipt, ...]:
-        """Append `records`, deduplicated by `message_id`, and return a receipt for each partition.
+        """Append `records` unless their ids are known, and return a receipt for each batch.
 
-        This is for applications that keep no state between runs. Repeating the call with the same records and id, from
-        any process, returns the original receipts with `duplicate` set. Partitions remember ids within the topic's
-        ``message_id_window_ms``. A `Producer` needs no such ids. A record's ``deliver_after_ms`` counts from the first
-        append, and a repeat must have the same delay.
+        This is for applications that keep no state between runs, and for the relay of an outbox. Any process can repeat
+        the call, because partitions remember ids within the topic's ``message_id_window_ms``. A `Producer` needs no
+        such ids. There are two kinds:
 
-        Records go to the partitions of their keys. All records without a key go to `partition`, or to one derived from
-        the id. A call takes up to 10,000 records. Each partition appends its records atomically, but some partitions
-        may fail while others succeed.
+        - Each record has its own ``id``, which its readers see. A record whose id is known is skipped, whatever its
+          content, so a repeat may have more, fewer or other records. A receipt's ``count`` is that of the new ones.
+        - `message_id` stands for up to 10,000 records, which each partition appends atomically. A repeat returns the
+          original receipts with `duplicate` set. It must have the same records and delays, or InvalidArgument is
+          raised. A record's ``deliver_after_ms`` counts from the first append.
 
-        Raises InvalidArgument for ``message_id`` if the id was used for different records. After `timeout_ms`, the last
-        error is raised, and you should repeat the call.
+        Records go to the partitions of their keys, in order. Those without a key go to `partition`, or to one derived
+        from the id. Some partitions may fail while others succeed. `wait_if_full` is the same as for `Client.producer`.
+        After `timeout_ms`, the last error is raised, and you should repeat the call.
         """
-        if not message_id:
-            raise InvalidArgument("is required", field="message_id")
         check_acks(acks)
-        request = validating_constructor(broker_pb2.ProduceRequest)(
+        check_are_records(records)
+        retrier = IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
+        with trace_send(topic, records, message_id=message_id) as sent:
+            if message_id:
+                request = self._request_with_message_id(topic, records, message_id, partition, acks)
+                receipts = await retrier.produce(request)
+            else:
+                receipts = await append_with_ids(self._router, retrier, topic, sent, partition, acks)
+        return tuple(map(retrier.receipt, receipts))
+
+    def _request_with_message_id(
+        self, topic: str, records: Sequence[NewRecord], message_id: str, partition: int | None, acks: Acks
+    ) -> broker_pb2.ProduceRequest:
+        return validating_constructor(broker_pb2.ProduceRequest)(
             topic=topic,
             partition=partition,
             records=[record_to_proto(record, self._router.metadata.clock) for record in records],
@@ -200,28 +168,6 @@ class PublishingClient:
             acks=acks.value,
             message_id=message_id,
         )
-        attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
-        reason: RaftmqError | None = None
-
-        async def attempt() -> tuple[BatchReceipt, ...]:
-            nonlocal reason
-            try:
-                receipts = _receipts_or_raise(await attempts.send_once(rpc_methods.PRODUCE, request))
-            except RaftmqError as error:
-                attempts.note_failure(error)
-                reason = error if reason is None or not isinstance(error, DeadlineExceeded) else reason
-                raise
-            return tuple(map(attempts.receipt, receipts))
-
-        try:
-            with trace_send(topic, records, message_id=message_id):
-                return await attempts.run_with_retries(attempt)
-        except DeadlineExceeded as error:
-            if reason is None or error.outcome is Outcome.APPLIED:
-                raise
-            # The last attempt ran out of time, so the error of an earlier attempt is more useful.
-            reason.outcome = attempts.outcome
-            raise reason from None
 
     async def publish(
         self,
@@ -308,7 +254,7 @@ class PublishingClient:
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
-            attempts = _IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
+            attempts = IdempotentRetrier(self._router, self._grouping_sender, to_ms(timeout_ms), wait_if_full)
             published = await _ExchangePublish(attempts, request).run()
             if raise_errors:
                 raise_failure(published)
@@ -352,15 +298,3 @@ class PublishingClient:
         topic, record = reply_record(request, value, headers)
         [receipt] = await self.send_once(topic, [record], message_id=_new_message_id(), timeout_ms=timeout_ms)
         return receipt
-
-
-def _receipts_or_raise(response: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
-    """Return the receipt of each partition, or raise the error of the first partition that rejected its records."""
-    if not response.results:
-        return [response.receipt]
-    for result in response.results:
-        if result.HasField("error"):
-            error = grpc_status.from_message(result.error)
-            error.outcome = Outcome.UNKNOWN  # for the whole call, since other partitions stored their records
-            raise error
-    return [result.receipt for result in response.results]

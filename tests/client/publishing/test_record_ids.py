@@ -1,0 +1,95 @@
+"""Tests `send_once` with an id for each record, as the relay of an outbox uses it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftmq import NewRecord, Outcome, QueueSettings, errors
+from tests.support.client.cluster import Fault
+from tests.support.client.either_client import block, done, following, on_client
+from tests.support.errors import field
+
+pytestmark = pytest.mark.extended
+
+
+def rows(numbers, key="k", size=0):
+    return [NewRecord(f"{number}".ljust(size), key, id=f"row-{number}") for number in numbers]
+
+
+@pytest.mark.parametrize("kind", ["asyncio", "blocking"])
+async def test_overlapping_batches_store_each_record_once_and_readers_see_its_id(cluster, kind):
+    (partition,) = cluster.create("t")
+
+    async def program(client):
+        await done(client.send_once("t", rows([0, 1])))
+        [receipt] = await done(client.send_once("t", rows([1, 2])))
+        assert (receipt.base_offset, receipt.count) == (2, 1)
+        assert await done(client.send_once("t", [])) == ()
+        async with (
+            block(client.consumer("t", start=0)) as consumer,
+            block(client.queue("t", "g")) as worker,
+            block(await following(worker)) as message,
+        ):
+            return (await following(consumer)).id, message.id
+
+    assert await on_client(kind, cluster, program) == ("row-0", "row-0")
+    assert partition.values() == [b"0", b"1", b"2"]
+
+
+async def test_records_go_where_a_producer_sends_their_keys_and_keyless_ones_stay_with_their_ids(cluster, client):
+    cluster.create("t", partitions=4)
+    async with client.producer("t") as producer:
+        for key in "abcdef":
+            [receipt] = await client.send_once("t", [NewRecord("v", key, id=key)])
+            assert receipt.partition == (await producer.send("v", key)).partition
+    first = await client.send_once("t", rows(range(20), key=None))
+    again = await client.send_once("t", rows(range(20, 0, -1), key=None))
+    assert len(first) > 1
+    assert sum(receipt.count for receipt in again) == 1
+
+
+async def test_more_records_and_bytes_than_a_request_takes_stay_in_order(cluster, client):
+    await client.admin.create_topic("t", partitions=1, max_batch_bytes=100_000)
+    await client.send_once("t", rows(range(1_500)) + rows(range(1_500, 1_530), size=10_000))
+    assert list(map(int, cluster.topics["t"][0].values())) == list(range(1_530))
+
+
+async def test_batch_above_the_backlog_limit_is_stored_as_far_as_it_fits(cluster, client):
+    await client.admin.create_topic("t", partitions=1, max_depth_records=3, queue_groups={"g": QueueSettings()})
+    with pytest.raises(errors.QueueFull, check=lambda error: error.outcome is Outcome.UNKNOWN):
+        await client.send_once("t", rows(range(10)), wait_if_full=False)
+    assert cluster.topics["t"][0].values() == [b"0", b"1", b"2"]
+
+
+async def test_lost_response_and_concurrent_relays_add_no_duplicate(cluster, client):
+    (partition,) = cluster.create("t")
+    cluster.script("Produce", Fault(lose_answer=True))
+    await client.send_once("t", rows(range(2)))
+    await asyncio.gather(*(client.send_once("t", rows(range(end))) for end in range(3, 9)))
+    assert list(map(int, partition.values())) == list(range(8))
+
+
+async def test_id_replaces_one_that_was_copied_with_the_headers(cluster, client):
+    cluster.create("t")
+    await client.send_once("t", [NewRecord("v", headers={"message-id": "old"}, id="new")])
+    async with client.consumer("t", start=0) as consumer:
+        assert (await anext(consumer)).headers == (("message-id", b"new"),)
+
+
+async def test_id_is_rejected_where_it_would_not_deduplicate_and_required_otherwise(cluster, client):
+    (partition,) = cluster.create("t")
+    async with client.producer("t") as producer:
+        for send in (
+            producer.send_batch([NewRecord(b"v", id="a")]),
+            client.publish_batch("events", rows([1])),
+            client.send_once("t", rows([1]), message_id="m"),
+            client.send_once("t", [*rows([1]), NewRecord("v", id=7)]),
+            client.send_once("t", [*rows([1]), NewRecord("v", id="x" * 257)]),
+        ):
+            with pytest.raises(errors.InvalidArgument, check=field("id")):
+                await send
+    with pytest.raises(errors.InvalidArgument, check=field("message_id")):
+        await client.send_once("t", [*rows([1]), NewRecord("v")])
+    assert partition.values() == []
