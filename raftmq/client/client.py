@@ -514,7 +514,7 @@ class Client(PublishingClient):
 
     def transaction(
         self,
-        id: str,
+        id: str | None = None,
         consumer: GroupConsumer[Any] | None = None,
         *,
         timeout_ms: Duration = 60_000,
@@ -524,7 +524,9 @@ class Client(PublishingClient):
 
         - id: the transactional id, 1 to 249 characters, which identifies this process and its successor after a crash.
           A client's first transaction fences the id's previous user, and aborts what that user left open. An id runs
-          one transaction at a time, so concurrent transactions need different ids.
+          one transaction at a time, so others wait for their turn, for up to `timeout_ms`. With None, the client uses
+          an id of its own for each concurrent transaction. Nothing fences those, so after a crash, an open transaction
+          holds up its readers until its timeout.
         - consumer: a group consumer. The transaction commits the offsets of all records that it has returned since its
           last transaction or `GroupConsumer.commit`. After an abort, it returns them again. From its first transaction
           on, the consumer commits nothing automatically.
@@ -534,14 +536,14 @@ class Client(PublishingClient):
 
         Raises InvalidArgument, naming the parameter.
         """
-        if not isinstance(id, str) or not id:
+        if id is not None and not (isinstance(id, str) and id):
             raise InvalidArgument(f"the transactional id must be a non-empty string, not {id!r}", field="id")
         if consumer is not None and not isinstance(consumer, GroupConsumer):
             raise InvalidArgument(f"consumer must be a GroupConsumer, not {consumer!r}", field="consumer")
         timeout_ms = to_ms(timeout_ms)
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
         settings = TransactionSettings(timeout_ms, to_compression(compression))
-        return Transaction(self._transactional_ids.manager(id), settings, consumer)
+        return Transaction(self._transactional_ids, id, settings, consumer)
 
     async def __aenter__(self) -> Self:
         if self._is_lazy:

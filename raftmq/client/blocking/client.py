@@ -154,7 +154,7 @@ class BlockingClient(WithTables):
 
     def transaction(
         self,
-        id: str,
+        id: str | None = None,
         consumer: BlockingGroupConsumer[Any] | None = None,
         *,
         timeout_ms: Duration = 60_000,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from threading import get_ident
+from typing import Any, Self
 
 from raftmq.client.blocking.facade import Facade, waited
 from raftmq.client.blocking.producer import wait_for_buffer_space
@@ -56,6 +57,10 @@ class BlockingTransaction(Facade[Transaction]):
         """Acknowledge a queue message as part of this transaction. See `Transaction.ack`."""
         self._expect_open()
         self._inner._add_message(message.inner if isinstance(message, BlockingMessage) else message)
+
+    def __enter__(self) -> Self:
+        self._inner._calling_thread = get_ident()
+        return super().__enter__()
 
     def _expect_open(self) -> None:
         self._client_thread.check()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import count
 
 from raftmq.client.net.router import Router
 from raftmq.client.transactions.manager import TransactionManager
@@ -16,12 +17,19 @@ class KnownIds:
         self._router = router
         self._managers: OrderedDict[str, TransactionManager] = OrderedDict()
         """In the order of their last use."""
+        self._pool_prefix = ""
 
     def manager(self, name: str) -> TransactionManager:
         """Return the manager of the id `name`. Any thread may call this."""
         if (manager := self._managers.get(name)) is None:
             manager = self._managers.setdefault(name, TransactionManager(name, self._router, self._note_use))
         return manager
+
+    def free_manager(self) -> TransactionManager:
+        """Return the manager of one of this client's own ids that no transaction uses or waits for."""
+        self._pool_prefix = self._pool_prefix or f"python-{self._router.policy.rng.getrandbits(96):024x}"
+        managers = (self.manager(f"{self._pool_prefix}-{number}") for number in count())
+        return next(manager for manager in managers if manager.is_as_good_as_new)
 
     async def close(self) -> None:
         for manager in list(self._managers.values()):
@@ -31,6 +39,6 @@ class KnownIds:
         self._managers[used.name] = used
         self._managers.move_to_end(used.name)
         if len(self._managers) > IDS_MAX:
-            idle = (manager for manager in list(self._managers.values()) if manager.may_be_forgotten)
+            idle = (manager for manager in list(self._managers.values()) if manager.is_as_good_as_new)
             if (oldest := next(idle, None)) is not None:
                 await self._managers.pop(oldest.name).close()

@@ -79,8 +79,11 @@ class TransactionManager:
     def __init__(self, name: str, router: Router, on_begin: Callable[[TransactionManager], Awaitable[None]]) -> None:
         self.name = name
         self._on_begin = on_begin
-        self.is_busy = False
-        """Whether a transaction is open."""
+        self._turn = asyncio.Lock()
+        self._users = 0
+        """The number of transactions that are open or wait for their turn."""
+        self._caller: object = None
+        """The task or thread whose transaction is open."""
         self.producers: dict[str, TransactionProducer] = {}
         """The producers, keyed by topic."""
         self.failure: RaftmqError | None = None
@@ -102,9 +105,9 @@ class TransactionManager:
         """The fencing error, once another process has taken over the id."""
 
     @property
-    def may_be_forgotten(self) -> bool:
+    def is_as_good_as_new(self) -> bool:
         """Whether a new manager would be as good. A fenced one would take the id back from its new owner."""
-        return not self.is_busy and self._loss is None
+        return not self._users and self._loss is None
 
     # -- for who sends -----------------------------------------------------------------------------------------------
 
@@ -157,18 +160,15 @@ class TransactionManager:
 
     # -- a transaction -----------------------------------------------------------------------------------------------
 
-    async def begin(self, settings: TransactionSettings) -> None:
-        """Begin a transaction.
+    async def begin(self, settings: TransactionSettings, caller: object) -> None:
+        """Begin a transaction for the task or thread `caller`, once it is its turn. Call `end` afterwards.
 
         Raises FencedProducer if another process has taken over the transactional id, or the last error if a request to
         the coordinator fails.
         """
-        self.raise_if_fenced()
-        if self.is_busy:
-            text = f"transaction {self.name} is already open in this client: concurrent transactions need different ids"
-            raise PreconditionFailed(text, field="id")
-        self.is_busy = True
+        await self._wait_for_turn(caller, settings.timeout_ms)
         try:
+            self.raise_if_fenced()
             await self._on_begin(self)
             if self._is_outcome_in_doubt or (
                 self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S
@@ -179,13 +179,34 @@ class TransactionManager:
             if self._transaction is None or self._settings is None or self._settings.timeout_ms != settings.timeout_ms:
                 await self._init_producer(settings)
         except BaseException:
-            self.is_busy = False
+            self.end()
             raise
         self._settings = settings
         self._may_have_sent = False
         self.failure = None
         for producer in self.producers.values():
             producer.start_over()
+
+    def end(self) -> None:
+        """Let the next transaction begin."""
+        self._users -= 1
+        self._caller = None
+        self._turn.release()
+
+    async def _wait_for_turn(self, caller: object, timeout_ms: int) -> None:
+        text = f"transaction {self.name} is already open in this client: leave out the id to run several at once"
+        if self._caller == caller:
+            raise PreconditionFailed(text, field="id")
+        self._users += 1
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._turn.acquire()
+        except BaseException as error:
+            self._users -= 1
+            if isinstance(error, TimeoutError):
+                raise PreconditionFailed(text, field="id") from None
+            raise
+        self._caller = caller
 
     async def wait_for_delivery(self) -> None:
         """Reject further records, and wait until all are stored, or raise the error of one that failed."""

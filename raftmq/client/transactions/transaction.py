@@ -30,6 +30,7 @@ from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.queues.acknowledgements import Settler
 from raftmq.client.queues.message import QueueMessage, wait_for_earlier_acks, wait_for_records
 from raftmq.client.times import Duration, Time
+from raftmq.client.transactions.known_ids import KnownIds
 from raftmq.client.transactions.manager import TransactionManager, TransactionSettings
 from raftmq.client.transactions.producer import TransactionProducer
 from raftmq.client.types import ConsumedRecord, Headers, Key, RecordReceipt, Value
@@ -51,9 +52,16 @@ class Transaction:
     consumer automatically resumes from the committed offsets.
     """
 
-    def __init__(self, user: TransactionManager, settings: TransactionSettings, consumer: GroupConsumer | None) -> None:
-        self.id = user.name
-        self._manager = user
+    def __init__(
+        self, ids: KnownIds, id: str | None, settings: TransactionSettings, consumer: GroupConsumer | None
+    ) -> None:
+        self.id = id or ""
+        """The transactional id. If the client chooses it, it is empty until the block is entered."""
+        self._ids = ids
+        self._has_own_id = id is not None
+        self._manager: TransactionManager
+        self._calling_thread: int | None = None
+        """The thread that enters the block, in the blocking client."""
         self._settings = settings
         self._consumer = consumer
         self._messages_to_ack: dict[Settler, dict[QueueMessage, None]] = {}
@@ -152,12 +160,12 @@ class Transaction:
 
     async def __aenter__(self) -> Self:
         if self._consumer is None:
-            await self._manager.begin(self._settings)
+            await self._begin()
         else:
             self._consumer._check_free_for_transaction()
             try:
                 await self._consumer._begin_transaction()
-                await self._manager.begin(self._settings)
+                await self._begin()
             except BaseException:
                 self._consumer._end_transaction(is_committed=False)  # nothing will process the records returned so far
                 raise
@@ -166,6 +174,13 @@ class Transaction:
         self._loop_affinity.bind_to_running_loop()
         self._is_open = True
         return self
+
+    async def _begin(self) -> None:
+        # Nothing may suspend between choosing a free id and beginning, or another transaction could choose it too.
+        manager = self._ids.manager(self.id) if self._has_own_id else self._ids.free_manager()
+        await manager.begin(self._settings, self._calling_thread or asyncio.current_task())
+        self._manager = manager
+        self.id = manager.name
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -180,7 +195,7 @@ class Transaction:
             else:
                 await self._abort(error)
         finally:
-            self._manager.is_busy = False
+            self._manager.end()
             if self._consumer is not None:
                 self._consumer._end_transaction(is_committed=is_committed)
 

@@ -52,7 +52,7 @@ async def test_blocking_transaction_raises_errors_and_commits_nothing(cluster: C
             transaction.send("bills", value, **schedule)  # type: ignore[arg-type]
 
     def work(client: BlockingClient) -> None:
-        with pytest.raises(errors.InvalidArgument, match="must be bytes, not"):
+        with pytest.raises(errors.InvalidArgument, match="must be bytes, str"):
             send(client, "text")
         with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
             send(client, b"", priority=256)

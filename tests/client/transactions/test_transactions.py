@@ -273,8 +273,8 @@ async def test_transaction_send_raises_at_once_on_a_bad_topic_or_value(cluster: 
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
             await transaction.send("bils", b"a")
-        with pytest.raises(errors.InvalidArgument, match="must be bytes, not"):
-            await transaction.send("bills", "a")  # type: ignore[arg-type]
+        with pytest.raises(errors.InvalidArgument, match="must be bytes, str"):
+            await transaction.send("bills", 7)  # type: ignore[arg-type]
 
 
 async def test_expired_transactional_id_is_initialized_again(
