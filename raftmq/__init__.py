@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         GroupConsumer,
         InvalidValue,
         Isolation,
+        Job,
         NewRecord,
         NewTopic,
         Producer,
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
         Transaction,
         blocking,
         connect,
+        every,
     )
 else:
 
@@ -71,6 +73,7 @@ __all__ = [
     "GroupConsumer",
     "InvalidValue",
     "Isolation",
+    "Job",
     "NewRecord",
     "NewTopic",
     "Outcome",
@@ -91,4 +94,5 @@ __all__ = [
     "blocking",
     "connect",
     "errors",
+    "every",
 ]

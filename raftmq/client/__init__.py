@@ -70,6 +70,7 @@ from raftmq.client.consuming.consumer import Consumer
 from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.group_options import GroupOptions
 from raftmq.client.consuming.table import Changes, Table, TableOptions
+from raftmq.client.handling.jobs import Job, every
 from raftmq.client.net.connection import AddressMap
 from raftmq.client.producing.producer import Producer
 from raftmq.client.publishing.requester import CORRELATION_ID, REPLY_TO, Requester
@@ -155,6 +156,7 @@ __all__ = [
     "Groups",
     "InvalidValue",
     "Isolation",
+    "Job",
     "Monitoring",
     "MoveBackResult",
     "NewRecord",
@@ -212,4 +214,5 @@ __all__ = [
     "VirtualHostDescription",
     "blocking",
     "connect",
+    "every",
 ]

@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
@@ -28,6 +29,10 @@ from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.group_options import GroupOptions, group_consumer
 from raftmq.client.consuming.table import Table, TableOptions
 from raftmq.client.consuming.traced import TracedConsumer
+from raftmq.client.handling import service
+from raftmq.client.handling.functions import Hook
+from raftmq.client.handling.jobs import Job
+from raftmq.client.handling.stopping import RunUntil, stop_on_signals
 from raftmq.client.net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
 from raftmq.client.net.health import is_any_node_ready
 from raftmq.client.net.login import Secret, create_session
@@ -353,7 +358,7 @@ class Client(PublishingClient):
         `topic_consumer`. Raises InvalidArgument, naming the parameter.
         """
         names = (topics,) if isinstance(topics, str) else tuple(topics)
-        return group_consumer(self._router, self._open_objects, names, group, codec_for(value), **options)
+        return group_consumer(self._router, self, self._open_objects, names, group, codec_for(value), **options)
 
     def topic_consumer[V = bytes | None](
         self,
@@ -544,6 +549,34 @@ class Client(PublishingClient):
         in_range(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX, timeout_ms=timeout_ms)
         settings = TransactionSettings(timeout_ms, to_compression(compression))
         return Transaction(self._transactional_ids, id, settings, consumer)
+
+    async def serve(
+        self,
+        *jobs: Job,
+        grace_ms: Duration = 25_000,
+        around: Hook | None = None,
+        stop: asyncio.Event | None = None,
+        until: RunUntil = None,
+    ) -> None:
+        """Run workers, group members and repeated functions until SIGTERM or Ctrl-C, and then stop them gracefully.
+
+            await client.serve(
+                client.queue("orders", "mail", value=Order).handled_by(send_mail, concurrency=8),
+                client.consumer("orders", group="view", value=Order).handled_by(update_view),
+            )
+
+        The jobs wait for the cluster while it is unavailable, also at the start. Any other error of a job stops them
+        all, and is raised.
+
+        - grace_ms: the time for stopping. Running handlers get four fifths of it, and are then cancelled, so that their
+          messages are delivered again. Finished work is acknowledged or committed. If that does not succeed in time,
+          an error is raised.
+        - around: the hook around all handlers. See `QueueWorker.run`.
+        - stop: stop when this is set, and leave the signals alone. Use it inside a server that handles them itself.
+        - until: "empty" also stops once no job has work left.
+        """
+        with stop_on_signals(asyncio.get_running_loop()) if stop is None else nullcontext(stop) as stopping:
+            await service.serve(jobs, to_ms(grace_ms), around, stopping, until)
 
     async def __aenter__(self) -> Self:
         if self._is_lazy:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import threading
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import nullcontext
 from functools import partial, wraps
 from typing import (
     TYPE_CHECKING,
@@ -21,6 +23,7 @@ from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
 from raftmq.client.blocking.options import ProducerOptions as _ProducerOptions
 from raftmq.client.blocking.options import QueueOptions as _QueueOptions
 from raftmq.client.blocking.producer import BlockingProducer
+from raftmq.client.blocking.stop import for_event_loop
 from raftmq.client.blocking.table import WithTables
 from raftmq.client.blocking.transactions import BlockingTransaction
 from raftmq.client.blocking.worker import BlockingWorker
@@ -31,8 +34,12 @@ from raftmq.client.consuming.commits import RebalanceCallback
 from raftmq.client.consuming.consumer import Start, Until
 from raftmq.client.consuming.group_options import GroupOptions as _GroupOptions
 from raftmq.client.consuming.membership import Partition
+from raftmq.client.handling import service
+from raftmq.client.handling.functions import Hook
+from raftmq.client.handling.jobs import Job
+from raftmq.client.handling.stopping import RunUntil, stop_on_signals
 from raftmq.client.queues.message import QueueMessage as QueueMessage
-from raftmq.client.times import Duration
+from raftmq.client.times import Duration, to_ms
 from raftmq.client.types import Isolation, Value
 from raftmq.client.values import UNTYPED
 
@@ -164,6 +171,19 @@ class BlockingClient(WithTables):
         inner: Any = getattr(consumer, "_inner", consumer)
         made = self._inner.transaction(id, inner, timeout_ms=timeout_ms, compression=compression)
         return BlockingTransaction(self._thread, made)
+
+    def serve(
+        self,
+        *jobs: Job,
+        grace_ms: Duration = 25_000,
+        around: Hook | None = None,
+        stop: threading.Event | None = None,
+        until: RunUntil = None,
+    ) -> None:
+        """Run jobs until SIGTERM or Ctrl-C, and then stop them gracefully. See `Client.serve`."""
+        loop = self._thread.mailbox.loop
+        with stop_on_signals(loop) if stop is None else nullcontext(for_event_loop(stop)) as stopping:
+            self._thread.run(service.serve(jobs, to_ms(grace_ms), around, stopping, until))
 
     def _make[Made](self, factory: Callable[[], Made]) -> Made:
         """Create an object of the asynchronous client on that client's thread."""

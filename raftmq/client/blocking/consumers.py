@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import (
     Any,
@@ -11,10 +12,14 @@ from typing import (
 
 from raftmq.client.blocking.facade import Facade, Waited, waited
 from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.client.blocking.stop import for_event_loop
 from raftmq.client.consuming.commits import OwnedPartition
 from raftmq.client.consuming.consumer import Consumer
 from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.membership import Partition
+from raftmq.client.handling.functions import Hook
+from raftmq.client.handling.jobs import Job
+from raftmq.client.handling.stopping import RunUntil
 from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 
@@ -81,6 +86,27 @@ class BlockingGroupConsumer[V = bytes | None](Facade[GroupConsumer[V]]):
 
     _what = "consumer"
     commit = waited(GroupConsumer[Any].commit)
+
+    def run(
+        self,
+        handle: Callable[[ConsumedRecord[V]], object],
+        *,
+        dead_letter_topic: str = "",
+        around: Hook | None = None,
+        stop: threading.Event | None = None,
+        until: RunUntil = None,
+    ) -> None:
+        """Pass every record to `handle` on another thread, until `stop` is set. See `GroupConsumer.run`."""
+        thread = self._thread
+        ending = for_event_loop(stop)
+        thread.run(
+            self._inner.run(handle, dead_letter_topic=dead_letter_topic, around=around, stop=ending, until=until)
+        )
+
+    def handled_by(self, handle: Callable[[ConsumedRecord[V]], object], *, dead_letter_topic: str = "") -> Job:
+        """Create a job for `BlockingClient.serve`. See `GroupConsumer.handled_by`."""
+        self._was_opened = True  # the service opens it, and the handler may use it
+        return self._inner.handled_by(handle, dead_letter_topic=dead_letter_topic)
 
     def close(self) -> None:
         """Close the consumer from any thread. The current record will be redelivered. See `GroupConsumer.close`."""

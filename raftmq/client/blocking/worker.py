@@ -11,14 +11,16 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Self,
-    cast,
 )
 
 from raftmq.client.blocking.facade import Facade, waited
 from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.client.blocking.stop import for_event_loop
 from raftmq.client.callbacks import is_async
+from raftmq.client.handling.functions import Handle, Hook, check_handler
+from raftmq.client.handling.jobs import Job
+from raftmq.client.handling.stopping import RunUntil
 from raftmq.client.queues.acknowledgements import AckReceipt
-from raftmq.client.queues.handler_loop import check_handler
 from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.times import Duration, to_ms
@@ -113,27 +115,25 @@ class BlockingWorker[V = bytes | None](Facade[QueueWorker[V]]):
         handle: Callable[[BlockingMessage[V]], object] | Callable[[QueueMessage[V]], Awaitable[object]],
         *,
         concurrency: int = 1,
+        around: Hook | None = None,
+        stop: threading.Event | None = None,
+        until: RunUntil = None,
     ) -> None:
-        """Pass every message to `handle` until `close` is called. See `QueueWorker.run`.
+        """Pass every message to `handle` until `stop` is set or `close` is called. See `QueueWorker.run`.
 
-        `handle` runs on `concurrency` threads, and may call the client,
-        including `close`.
-
-        An ``async def`` handler runs in the client's event loop, receives a `QueueMessage`, and must not block.
+        `handle` runs on `concurrency` threads, and may call the client, including `close`. An ``async def`` handler
+        runs in the client's event loop, receives a `QueueMessage`, and must not block.
         """
         thread = self._thread
-        function = cast(Callable[[object], object], handle)
-        check_handler(function)
+        handler = self._for_inner(handle)
+        ending = for_event_loop(stop)
         is_idle = threading.Event()
         is_idle.set()
-
-        def call(message: QueueMessage[V]) -> object:
-            return function(BlockingMessage(thread, message))
 
         async def run() -> None:
             is_idle.clear()
             try:
-                await self._inner.run(function if is_async(function) else call, concurrency=concurrency)
+                await self._inner.run(handler, concurrency=concurrency, around=around, stop=ending, until=until)
             finally:
                 is_idle.set()
 
@@ -141,6 +141,22 @@ class BlockingWorker[V = bytes | None](Facade[QueueWorker[V]]):
             thread.run(run())
         finally:
             is_idle.wait()  # after Ctrl-C, the running handlers finish first
+
+    def handled_by(
+        self,
+        handle: Callable[[BlockingMessage[V]], object] | Callable[[QueueMessage[V]], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+    ) -> Job:
+        """Create a job for `BlockingClient.serve`. See `QueueWorker.handled_by`."""
+        self._was_opened = True  # the service opens it, and the handler may use it
+        return self._inner.handled_by(self._for_inner(handle), concurrency=concurrency)
+
+    def _for_inner(self, handle: Handle) -> Handle:
+        """Return a handler for the asynchronous worker, which passes a `BlockingMessage` to a plain function."""
+        check_handler(handle)
+        thread = self._client_thread
+        return handle if is_async(handle) else lambda message: handle(BlockingMessage(thread, message))
 
     if TYPE_CHECKING:
 

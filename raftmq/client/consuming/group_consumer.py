@@ -14,6 +14,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Self
 
 from raftmq.client.consuming.commits import (
@@ -26,8 +27,14 @@ from raftmq.client.consuming.commits import (
     raise_first_rejection,
     topic_ids_of,
 )
+from raftmq.client.consuming.dead_letters import send_dead_letter
 from raftmq.client.consuming.group_member import RETRY_S, GroupMember
+from raftmq.client.consuming.lag import ends_if_reached
 from raftmq.client.consuming.membership import Partition
+from raftmq.client.consuming.record_loop import RecordLoop, SendDeadLetter
+from raftmq.client.handling.functions import Handle, Hook, check_handler, check_hook, with_hook
+from raftmq.client.handling.jobs import Job, ReaderJob
+from raftmq.client.handling.stopping import RunUntil, stop_event
 from raftmq.client.net.event_loop import BatchIterator
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
@@ -229,7 +236,7 @@ class GroupConsumer[V = bytes | None](GroupMember):
         raise_first_rejection(refused)
 
     def _may_return_from(self, owned: OwnedPartition) -> bool:
-        return not owned.is_leaving and owned.key not in self._pauses
+        return not (owned.is_leaving or owned.key in self._pauses or owned.key in self._delayed_partitions)
 
     def _take_record(self) -> ConsumedRecord[Any] | None:
         """Mark the current record as processed and return the next one, or return None if `_begin_turn` is due.
@@ -369,6 +376,97 @@ class GroupConsumer[V = bytes | None](GroupMember):
                 return False
             owned.begun = after
         return True
+
+    # -- handlers --------------------------------------------------------------------------------------------------
+
+    async def run(
+        self,
+        handle: Callable[[ConsumedRecord[V]], object],
+        *,
+        dead_letter_topic: str = "",
+        around: Hook | None = None,
+        stop: asyncio.Event | None = None,
+        until: RunUntil = None,
+    ) -> None:
+        """Pass every record to `handle`, one at a time, until `stop` is set or the consumer is closed.
+
+        `handle` and `around` are as in `QueueWorker.run`. A record counts as processed when the handler returns. If it
+        raises, the error is logged and the record is retried until it succeeds, after 1 s that doubles up to a minute,
+        or after the delay of a `Retry`. Its partition waits meanwhile, and the others go on.
+
+        - dead_letter_topic: where a record is copied if its handler raises `DeadLetter`, which includes InvalidValue.
+          Without it, this call raises that exception, and the record is not skipped.
+        - until: "empty" also ends this call once this member has processed all records of its partitions, and the group
+          has committed those of the others.
+
+        Raises the errors of iteration, and InvalidArgument in commit mode "before", which allows no retry.
+        """
+        self._loop_affinity.check()
+        self._check_run_arguments(handle, dead_letter_topic)
+        check_hook(around)
+        handle = self._wrap_handler(with_hook(handle, around, self.group))
+        dead_letters = await self._dead_letter_sender(dead_letter_topic) if dead_letter_topic else None
+        async with stop_event(stop, until, [self]) as ending:
+            await RecordLoop(self, handle, ending, dead_letters).run()
+
+    def handled_by(self, handle: Callable[[ConsumedRecord[V]], object], *, dead_letter_topic: str = "") -> Job:
+        """Create a job for `Client.serve`, which opens this member, calls `run` with these arguments and closes it."""
+        self._check_run_arguments(handle, dead_letter_topic)
+        run = partial(self.run, handle, dead_letter_topic=dead_letter_topic)
+        return ReaderJob(f"{','.join(self.topics)}/{self.group}", self, run)
+
+    def _check_run_arguments(self, handle: Handle, dead_letter_topic: str) -> None:
+        check_handler(handle)
+        if self._settings.commit == "before":
+            raise InvalidArgument('commit="before" cannot be used with a handler: iterate instead', field="commit")
+        if dead_letter_topic in self.topics:
+            raise InvalidArgument("must not be a topic that the member reads", field="dead_letter_topic")
+
+    async def _dead_letter_sender(self, topic: str) -> SendDeadLetter:
+        assert self._sender is not None
+        await self._router.metadata.topic(topic)
+        return partial(send_dead_letter, self._router, self._sender, topic, self.group)
+
+    def _wrap_handler(self, handle: Handle) -> Handle:
+        """Return the function that `run` calls for each record. A traced consumer wraps `handle` in a span."""
+        return handle
+
+    def _finish_record(self) -> None:
+        self._barrier.forget_taken()
+        self._mark_processed()
+
+    def _put_back_record(self) -> None:
+        """Have the current record returned again. A thread that is taking records gets no further one."""
+        owned = self._processing_partition
+        self._end_processing()
+        if owned is not None and owned.batch is not None:
+            owned.pending = deque(record for record in owned.batch.records if record.offset >= owned.done)
+            owned.returned = owned.done
+
+    def _delay_partition(self, key: Partition, seconds: float) -> None:
+        def end_delay() -> None:
+            self._delayed_partitions.discard(key)
+            self._changed.set()
+
+        self._delayed_partitions.add(key)
+        asyncio.get_running_loop().call_later(seconds, end_delay)
+
+    def _may_be_returned_again(self, key: Partition, offset: int) -> bool:
+        owned = self._owned_partitions.get(key)
+        return self._transactions.is_used and (owned is None or offset >= owned.confirmed)
+
+    @property
+    def _is_open(self) -> bool:
+        return bool(self._tasks)
+
+    def _check_may_go_on(self) -> None:
+        if self._error is not None:
+            raise self._error
+        self._barrier.check()
+
+    async def _progress_if_drained(self) -> object | None:
+        ends = await ends_if_reached(self._router, self._calls, self.topics, self._owned_partitions)
+        return ends if self._processing_partition is None else None
 
     # -- for transactions ------------------------------------------------------------------------------------------
 

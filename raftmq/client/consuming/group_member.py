@@ -33,6 +33,7 @@ from raftmq.client.consuming.commits import (
 from raftmq.client.consuming.fetcher import FetchSettings, PartitionFetcher, stop
 from raftmq.client.consuming.membership import Assignment, MemberSettings, Membership, Partition
 from raftmq.client.consuming.transaction_offsets import TransactionOffsets
+from raftmq.client.handling.sender import Sender
 from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.router import Router
@@ -61,10 +62,13 @@ class GroupMember:
         member: MemberSettings,
         settings: GroupSettings,
         open_objects: OpenObjects,
+        sender: Sender | None = None,
     ) -> None:
         self.topics = topics
         self.group = calls.group
         self._router = router
+        self._calls = calls
+        self._sender = sender
         self._fetch_settings = fetch
         self._pace = BatchPace()
         self._settings = settings
@@ -79,6 +83,8 @@ class GroupMember:
         self._formerly_owned: dict[Partition, OwnedPartition] = {}
         """The state of partitions that this member lost with its session."""
         self._pauses = PausedPartitions()
+        self._delayed_partitions: set[Partition] = set()
+        """The partitions that wait until `GroupConsumer.run` retries their next record."""
         self._processing_partition: OwnedPartition | None = None
         """The partition of the current record. It is set before the first record of a turn is returned."""
         self._processing_ended = asyncio.Event()

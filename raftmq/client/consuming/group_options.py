@@ -18,6 +18,7 @@ from raftmq.client.consuming.fetcher import FetchSettings
 from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.membership import MemberSettings
 from raftmq.client.consuming.traced import TracedGroupConsumer
+from raftmq.client.handling.sender import Sender
 from raftmq.client.net.coordinator import CoordinatorClient
 from raftmq.client.net.protobuf_conversion import in_range, unknown_option_error
 from raftmq.client.net.router import Router
@@ -96,6 +97,7 @@ class GroupOptions(TypedDict, total=False):
 
 def group_consumer(
     router: Router,
+    sender: Sender,
     open_objects: OpenObjects,
     topics: tuple[str, ...],
     group: str,
@@ -152,6 +154,7 @@ def group_consumer(
         member,
         settings,
         open_objects,
+        sender,
     )
 
 

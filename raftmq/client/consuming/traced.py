@@ -9,7 +9,9 @@ from raftmq.client.consuming.commits import OwnedPartition
 from raftmq.client.consuming.consumer import Consumer
 from raftmq.client.consuming.fetcher import FetchedBatch, PartitionFetcher
 from raftmq.client.consuming.group_consumer import GroupConsumer
+from raftmq.client.handling.functions import Handle, with_hook
 from raftmq.client.tracing import (
+    processing,
     require_tracing,
 )
 
@@ -29,6 +31,9 @@ class TracedConsumer(Consumer[Any]):
 
 class TracedGroupConsumer(GroupConsumer[Any]):
     """A group consumer that creates one "receive" span per fetched batch."""
+
+    def _wrap_handler(self, handle: Handle) -> Handle:
+        return with_hook(handle, processing, self.group)
 
     def _ensure_record_ready(self, owned: OwnedPartition) -> bool:
         before = owned.batch

@@ -6,10 +6,10 @@ the records or the timeout expires, and each attempt appends only to the topics 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 
 from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
+from raftmq.client.handling.sender import new_message_id
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import Router
 from raftmq.client.producing.record_encoding import check_acks, check_are_records, delays_of, record_to_proto
@@ -22,16 +22,11 @@ from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
 from raftmq.client.values import header_pairs
 from raftmq.common import grpc_status, rpc_methods
-from raftmq.core.records.batch import generated_id
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError
 from raftmq.v1 import broker_pb2, exchanges_pb2
 
 ROUTING_KEY = "raftmq-routing-key"
 """The header that holds the routing key with which a record was published."""
-
-
-def _new_message_id() -> str:
-    return generated_id(os.urandom(16).hex())
 
 
 def with_routing_key(record: NewRecord, routing_key: str) -> NewRecord:
@@ -250,7 +245,7 @@ class PublishingClient:
                 delays_ms=delays_of(sent),
                 mandatory=mandatory,
                 acks=acks.value,
-                message_id=message_id or _new_message_id(),
+                message_id=message_id or new_message_id(),
                 min_metadata_version=self.exchanges.version,
                 always_return_results=True,
             )
@@ -296,5 +291,5 @@ class PublishingClient:
         Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
         topic, record = reply_record(request, value, headers)
-        [receipt] = await self.send_once(topic, [record], message_id=_new_message_id(), timeout_ms=timeout_ms)
+        [receipt] = await self.send_once(topic, [record], message_id=new_message_id(), timeout_ms=timeout_ms)
         return receipt

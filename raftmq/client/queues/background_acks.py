@@ -74,10 +74,13 @@ class BackgroundAcks:
     def raise_failure(self) -> None:
         """Raise the error of the first acknowledgement that has failed since the last call."""
         error, failed = self._first_error, self._failed
-        self._first_error, self._failed = None, 0
+        self.forget_failures()
         if error is not None:
             error.add_note(f"{failed} of the handled messages were not acknowledged, and may be delivered again.")
             raise error
+
+    def forget_failures(self) -> None:
+        self._first_error, self._failed = None, 0
 
     async def _wait_until_finished(self) -> None:
         while self._unfinished or self._due:

@@ -13,39 +13,26 @@ task takes that slot over.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, copy_context
 from functools import partial
 from threading import get_ident
-from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
 from raftmq.client.callbacks import is_async
 from raftmq.client.completion.handler_records import hold_first_message
+from raftmq.client.handling.functions import Handle, is_work_left
+from raftmq.client.handling.threads import HandlerThreads
 from raftmq.client.net.event_loop import is_current_task_cancelling
 from raftmq.client.queues.background_acks import BackgroundAcks
-from raftmq.client.queues.handler_threads import HandlerThreads
 from raftmq.client.queues.leases import Lease
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.prefetch_buffer import YIELD_S, PrefetchBuffer
 from raftmq.client.queues.stop_limit import ShutdownTimeout
-from raftmq.errors import InvalidArgument
+from raftmq.client.verdicts import DeadLetter, Retry, verdict_in
 
 _log = logging.getLogger("raftmq.queue")
-
-Handle = Callable[[QueueMessage[Any]], Any]
-"""An ``async def``, or a plain function, which runs on a thread."""
-_IS_GENERATOR = "a handler must not be a generator, because calling it would run none of its code"
-
-
-def check_handler(handle: Callable[..., object]) -> None:
-    """Raise InvalidArgument if calling `handle` could not process a message."""
-    if not callable(handle):
-        raise InvalidArgument(f"must be a function that takes a message, not {handle!r}", field="handle")
-    if inspect.isgeneratorfunction(handle) or inspect.isasyncgenfunction(handle):
-        raise InvalidArgument(_IS_GENERATOR, field="handle")
 
 
 class HandlerLoop:
@@ -215,13 +202,15 @@ class HandlerLoop:
         if is_exit or (isinstance(error, asyncio.CancelledError) and is_current_task_cancelling()):
             await message._return_to_queue(error)
             return
-        end = ""
+        verdict = verdict_in(error)
+        where = f"raftmq queue peek {message.topic} {message.group}"
+        end = f", and is dead-lettered ({where})" if isinstance(verdict, DeadLetter) else ""
         try:
             if not await message._return_to_queue(error):
-                where = f"raftmq queue peek {message.topic} {message.group}"
                 end = f", on its last attempt: it is now a dead letter ({where}), unless the group drops dead letters"
         finally:
-            _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
+            trace = None if isinstance(verdict, Retry | DeadLetter) else error
+            _log.warning("%r was not handled%s: %r", message, end, error, exc_info=trace)
 
     # -- on a thread
 
@@ -246,14 +235,12 @@ class HandlerLoop:
         message._hold(get_ident())
         try:
             result = self._handle(message)
-            if result is not None and isinstance(result, GeneratorType | AsyncGeneratorType):
-                raise TypeError(_IS_GENERATOR)
+            if result is not None and is_work_left(result):
+                return lambda _: result
         except BaseException as error:  # noqa: BLE001  the task raises it again
             return partial(_raise, error)
         finally:
             message._stop_holding()
-        if result is not None and inspect.isawaitable(result):
-            return lambda _: result
         return (lambda _: asyncio.sleep(0)) if message._has_pending_settlement else None
 
     def _on_returned(self, message: QueueMessage) -> None:

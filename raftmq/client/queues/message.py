@@ -26,7 +26,7 @@ from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
 from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing, processing, trace_send, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord, id_in
-from raftmq.client.verdicts import describe_error
+from raftmq.client.verdicts import DeadLetter, Retry, describe_error, verdict_in
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 
@@ -96,6 +96,8 @@ class QueueMessage[V = bytes | None]:
 
         async with message:       # acknowledged in the background after the block; retried if the block raises
             await handle(message.value)
+
+    A block or handler that raises `Retry` chooses the delay, and one that raises `DeadLetter` parks the message.
 
     An acknowledgement first waits for the records that the task or thread has enqueued through the same client since
     it took the message or entered its block. If one has failed and the program has not taken its error, `ack` raises
@@ -497,7 +499,13 @@ class QueueMessage[V = bytes | None]:
             return True
         is_cancelled_elsewhere = isinstance(error, asyncio.CancelledError) and not is_current_task_cancelling()
         is_exit = isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit | asyncio.CancelledError)
+        verdict = verdict_in(error)
         with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
+            if isinstance(verdict, DeadLetter):
+                await self.park(verdict.reason, error=verdict.__cause__ or "")
+                return True
+            if isinstance(verdict, Retry):
+                return await self.retry(delay_ms=verdict.delay_ms, error=verdict)
             if not is_exit or is_cancelled_elsewhere or self.attempt - self.failures > RETURNS_MAX:
                 return await self.retry(error=_CANCELLED_ELSEWHERE if is_cancelled_elsewhere else error)
             await self.release()

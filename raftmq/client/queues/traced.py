@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from inspect import isawaitable
+from collections.abc import Callable
 from time import time_ns
 from typing import Any
 
-from raftmq.client.callbacks import is_async
-from raftmq.client.queues.handler_loop import Handle
+from raftmq.client.handling.functions import Handle, with_hook
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.tracing import (
@@ -34,17 +32,4 @@ class TracedWorker(QueueWorker[Any]):
         return message
 
     def _wrap_handler(self, handle: Handle) -> Handle:
-        async def call_in_task(message: QueueMessage) -> None:
-            with processing(message):
-                await handle(message)
-
-        async def finish_in_task(message: QueueMessage, rest: Awaitable[object]) -> None:
-            with processing(message):
-                await rest
-
-        def call_on_thread(message: QueueMessage) -> object:
-            with processing(message):
-                result = handle(message)
-            return finish_in_task(message, result) if isawaitable(result) else result
-
-        return call_in_task if is_async(handle) else call_on_thread
+        return with_hook(handle, processing, self.group)

@@ -8,17 +8,22 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from threading import get_ident
 from typing import Self
 
 from raftmq.client.completion.failures import close_at_end_of_block
 from raftmq.client.completion.open_objects import OpenObjects
+from raftmq.client.handling.functions import Handle, Hook, check_handler, check_hook, with_hook
+from raftmq.client.handling.jobs import Job, ReaderJob
+from raftmq.client.handling.stopping import RunUntil, stop_event
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.protobuf_conversion import in_range
 from raftmq.client.net.router import Router
 from raftmq.client.queues.acknowledgements import AckReceipt, Settler
 from raftmq.client.queues.background_acks import BackgroundAcks
-from raftmq.client.queues.handler_loop import Handle, HandlerLoop, check_handler
+from raftmq.client.queues.backlog import progress_if_drained
+from raftmq.client.queues.handler_loop import HandlerLoop
 from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
 from raftmq.client.queues.message import QueueMessage, ack_and_publish
 from raftmq.client.queues.polling import Poller
@@ -158,7 +163,9 @@ class QueueWorker[V = bytes | None]:
         handle: Callable[[QueueMessage[V]], object],
         *,
         concurrency: int = 1,
+        around: Hook | None = None,
         stop: asyncio.Event | None = None,
+        until: RunUntil = None,
     ) -> None:
         """Pass every message to `handle`, up to `concurrency` at a time, until `stop` is set or the task is cancelled.
 
@@ -168,18 +175,54 @@ class QueueWorker[V = bytes | None]:
         acknowledgement was in flight are redelivered.
 
         If `handle` raises, the error is logged, and the message is retried with the error text until it becomes a dead
-        letter. SystemExit instead releases the message and ends this call. A message whose handler exceeds the worker's
-        ``lease_ms`` is retried with a TimeoutError. An ``async def`` is cancelled then, and also if the message's lease
-        is lost. A thread cannot be cancelled, so it keeps its share of `concurrency` until it returns.
+        letter. `Retry` chooses the delay, and `DeadLetter` parks the message at once. SystemExit instead releases the
+        message and ends this call. A message whose handler exceeds the worker's ``lease_ms`` is retried with a
+        TimeoutError. An ``async def`` is cancelled then, and also if the message's lease is lost. A thread cannot be
+        cancelled, so it keeps its share of `concurrency` until it returns.
+
+        - around: a function that gets each message and the group's name, and returns a context manager in which the
+          handler runs. It sees the handler's exception, but cannot suppress it.
+        - until: "empty" also ends this call once the queue has nothing left but dead letters. That waits for delayed
+          messages and retries, and for the messages of other workers.
         """
         self._loop_affinity.check()
         check_handler(handle)
-        handle = self._wrap_handler(handle)
+        check_hook(around)
+        handle = self._wrap_handler(with_hook(handle, around, self.group))
         in_range(1, 2**31 - 1, concurrency=concurrency)
         self._buffer.raise_limit(concurrency * self._settings.key_run_max)
-        stop = stop or asyncio.Event()
         limit_ms = self._settings.lease_ms
-        await HandlerLoop(self._buffer, self._acks, self._shutdown_timeout, handle, concurrency, limit_ms, stop).run()
+        async with stop_event(stop, until, [self]) as ending:
+            await HandlerLoop(
+                self._buffer, self._acks, self._shutdown_timeout, handle, concurrency, limit_ms, ending
+            ).run()
+
+    def handled_by(self, handle: Callable[[QueueMessage[V]], object], *, concurrency: int = 1) -> Job:
+        """Create a job for `Client.serve`, which opens this worker, calls `run` with these arguments and closes it."""
+        check_handler(handle)
+        in_range(1, 2**31 - 1, concurrency=concurrency)
+        return ReaderJob(f"{self.topic}/{self.group}", self, partial(self._run_as_job, handle, concurrency))
+
+    async def _run_as_job(self, handle: Handle, concurrency: int, *, around: Hook | None, stop: asyncio.Event) -> None:
+        """Run for a service. Acknowledgements that failed before it was told to stop are no error of its stopping:
+        they were logged, and their messages were delivered again.
+        """
+        stopping = asyncio.create_task(stop.wait())
+        stopping.add_done_callback(lambda _: self._acks.forget_failures())
+        try:
+            await self.run(handle, concurrency=concurrency, around=around, stop=stop)
+        finally:
+            stopping.cancel()
+
+    @property
+    def _is_open(self) -> bool:
+        return self._was_opened and not self._buffer.is_closing
+
+    def _check_may_go_on(self) -> None:
+        """Do nothing, because a worker raises each error only once."""
+
+    async def _progress_if_drained(self) -> object | None:
+        return await progress_if_drained(self._router, self.topic, self.group, self._settings.partitions)
 
     def _wrap_handler(self, handle: Handle) -> Handle:
         """Return the function that `run` calls for each message. A traced worker wraps `handle` in a span."""

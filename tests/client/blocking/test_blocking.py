@@ -182,8 +182,8 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_del
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match="must be bytes, not str"):
-                producer.post("text")  # type: ignore[arg-type]
+            with pytest.raises(errors.InvalidArgument, match="message, not int"):
+                producer.post(7)  # type: ignore[arg-type]
             with pytest.raises(errors.InvalidArgument, match="must be pairs of a name"):
                 producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]
             with pytest.raises(errors.MessageTooLarge):

@@ -66,11 +66,11 @@ def test_group_consumer_rejects_an_unknown_option_with_a_hint(name: str, value: 
     """If the option were ignored, an application could auto-commit while it believes that this is turned off."""
     options: Any = {name: value}
     with pytest.raises(InvalidArgument, match=hint) as caught:
-        group_consumer(cast("Router", None), OpenObjects(), ("t",), "g", **options)
+        group_consumer(cast("Router", None), None, OpenObjects(), ("t",), "g", None, **options)
     assert caught.value.field == name
 
 
 def test_group_consumer_accepts_standalone_consumer_options_that_are_set_to_none() -> None:
     """Applications pass the same options to consumers with and without a group."""
     nothing: Any = {"partitions": None, "until": None}
-    assert group_consumer(cast("Router", None), OpenObjects(), ("t",), "g", **nothing).group == "g"
+    assert group_consumer(cast("Router", None), None, OpenObjects(), ("t",), "g", None, **nothing).group == "g"

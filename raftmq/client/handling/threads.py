@@ -1,10 +1,13 @@
-"""Runs a plain handler on threads, which take their messages from the worker's buffer themselves."""
+"""Runs a plain handler on threads, which take their messages themselves."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from threading import Thread
+from typing import Any, cast
 
 from raftmq.client.mailbox import Mailbox
 
@@ -47,3 +50,35 @@ class HandlerThreads:
     def _on_idle(self, then: Callable[[], None]) -> None:
         self._idle += 1
         then()
+
+
+class OneThread:
+    """Calls functions one after another on the same thread, which may have its own database connection."""
+
+    def __init__(self) -> None:
+        self._threads = HandlerThreads(Mailbox.of(asyncio.get_running_loop()), self._work)
+        self._function: Callable[[], object]
+        self._outcome: asyncio.Future[tuple[Any, BaseException | None]]
+
+    async def call[R](self, function: Callable[[], R]) -> R:
+        """Return the result of `function`. If this call is cancelled, the function runs on, and no other may follow."""
+        self._function = function
+        self._outcome = asyncio.get_running_loop().create_future()
+        self._threads.start()
+        result, error = await self._outcome
+        if error is not None:
+            raise error
+        return cast("R", result)
+
+    def close(self) -> None:
+        self._threads.close()
+
+    def _work(self) -> Callable[[], None]:
+        try:
+            return partial(self._finish, self._function(), None)
+        except BaseException as error:  # noqa: BLE001  `call` raises it again
+            return partial(self._finish, None, error)
+
+    def _finish(self, result: object, error: BaseException | None) -> None:
+        if not self._outcome.cancelled():
+            self._outcome.set_result((result, error))
