@@ -71,9 +71,10 @@ from raftmq.client.consuming.group_consumer import GroupConsumer
 from raftmq.client.consuming.group_options import GroupOptions
 from raftmq.client.consuming.table import Changes, Table, TableOptions
 from raftmq.client.handling.jobs import Job, every
+from raftmq.client.handling.requests import CORRELATION_ID, REPLY_TO
 from raftmq.client.net.connection import AddressMap
 from raftmq.client.producing.producer import Producer
-from raftmq.client.publishing.requester import CORRELATION_ID, REPLY_TO, Requester
+from raftmq.client.publishing.requester import Requester, RequestFailed
 from raftmq.client.queues.acknowledgements import AckReceipt
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.worker import QueueWorker
@@ -190,6 +191,7 @@ __all__ = [
     "RecoveryPlan",
     "Redriven",
     "ReplicaDescription",
+    "RequestFailed",
     "Requester",
     "Retry",
     "RetryPolicy",

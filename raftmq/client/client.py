@@ -190,13 +190,6 @@ class Client(PublishingClient):
         """The id of the cluster that this client is connected to."""
         return self._metadata.image.cluster_id
 
-    def time_ms(self) -> int:
-        """Return the cluster's time in milliseconds since the Unix epoch.
-
-        It is accurate to within one round trip to a node, and may differ from this machine's clock.
-        """
-        return self._metadata.clock.time_ms()
-
     async def ping(self, *, timeout_ms: Duration = 1_000) -> bool:
         """Return whether a node answers in time, accepts this client and says that it is ready, as ``/readyz`` does.
 
@@ -515,7 +508,7 @@ class Client(PublishingClient):
             codec_for(value),
         )
         kind: type[QueueWorker[V]] = TracedWorker if is_tracing() else QueueWorker
-        return kind(self._router, topic, group, settings, self._open_objects)
+        return kind(self._router, topic, group, settings, self._open_objects, self)
 
     def transaction(
         self,
@@ -617,6 +610,7 @@ class Client(PublishingClient):
         try:
             await self._open_objects.close()
         finally:
+            await self._close_shared_requester()
             await self._transactional_ids.close()
             await self._pool.close()
             await self._metadata.close()

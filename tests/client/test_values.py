@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field
 
 import raftmq
 from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
-from raftmq.client.blocking.options import ProducerOptions, QueueOptions
+from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.values import Codec
 from raftmq.common import rpc_methods
 from tests.support.client.either_client import block, done, following, on_client
@@ -77,14 +77,16 @@ def test_only_json_needs_pydantic(monkeypatch):
 
 @pytest.mark.parametrize(
     ("options", "method", "own"),
-    [(ProducerOptions, raftmq.Client.producer, ()), (QueueOptions, raftmq.Client.queue, ("group",))],
+    [
+        (ProducerOptions, raftmq.Client.producer, ("topic",)),
+        (QueueOptions, raftmq.Client.queue, ("topic", "group")),
+        (RequestOptions, raftmq.Requester.request, ("reply",)),
+    ],
 )
 def test_blocking_client_declares_the_options_of_the_asynchronous_one(options, method, own):
     parameters = inspect.signature(method).parameters
     declared = {name: annotation.__forward_arg__ for name, annotation in options.__annotations__.items()}
-    assert declared == {
-        name: one.annotation for name, one in parameters.items() if name not in ("self", "topic", "value", *own)
-    }
+    assert declared == {name: one.annotation for name, one in parameters.items() if name not in ("self", "value", *own)}
 
 
 @both_clients

@@ -17,6 +17,7 @@ from raftmq.client.blocking.client import BlockingClient, connect
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.receipts import DeliveryCallback
+from raftmq.client.blocking.requester import BlockingRequester
 from raftmq.client.blocking.table import BlockingTable
 from raftmq.client.blocking.transactions import BlockingTransaction
 from raftmq.client.blocking.worker import BlockingMessage, BlockingWorker
@@ -27,6 +28,7 @@ __all__ = [
     "BlockingGroupConsumer",
     "BlockingMessage",
     "BlockingProducer",
+    "BlockingRequester",
     "BlockingTable",
     "BlockingTransaction",
     "BlockingWorker",

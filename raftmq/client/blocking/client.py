@@ -22,7 +22,9 @@ from raftmq.client.blocking.facade import waited
 from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
 from raftmq.client.blocking.options import ProducerOptions as _ProducerOptions
 from raftmq.client.blocking.options import QueueOptions as _QueueOptions
+from raftmq.client.blocking.options import RequestOptions as _RequestOptions
 from raftmq.client.blocking.producer import BlockingProducer
+from raftmq.client.blocking.requester import BlockingRequester
 from raftmq.client.blocking.stop import for_event_loop
 from raftmq.client.blocking.table import WithTables
 from raftmq.client.blocking.transactions import BlockingTransaction
@@ -40,7 +42,7 @@ from raftmq.client.handling.jobs import Job
 from raftmq.client.handling.stopping import RunUntil, stop_on_signals
 from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.times import Duration, to_ms
-from raftmq.client.types import Isolation, Value
+from raftmq.client.types import ConsumedRecord, Isolation, Value
 from raftmq.client.values import UNTYPED
 
 if TYPE_CHECKING:
@@ -72,7 +74,6 @@ class BlockingClient(WithTables):
     send_once = waited(Client.send_once)
     publish = waited(Client.publish)
     publish_batch = waited(Client.publish_batch)
-    request = waited(Client.request)
     reply = waited(Client.reply)
 
     def __init__(self, client: Client) -> None:
@@ -171,6 +172,21 @@ class BlockingClient(WithTables):
         inner: Any = getattr(consumer, "_inner", consumer)
         made = self._inner.transaction(id, inner, timeout_ms=timeout_ms, compression=compression)
         return BlockingTransaction(self._thread, made)
+
+    def request[R = bytes | None](
+        self,
+        value: Value,
+        *,
+        reply_to: str | None = None,
+        reply: TypeForm[R] = UNTYPED,
+        **options: Unpack[_RequestOptions],
+    ) -> ConsumedRecord[R]:
+        """Send a request, and return the first reply. See `Client.request`."""
+        return self._thread.run(self._inner.request(value, reply_to=reply_to, reply=reply, **options))
+
+    def requester(self, reply_to: str | None = None) -> BlockingRequester:
+        """Create a requester for a ``with`` block. See `Client.requester`."""
+        return BlockingRequester(self._thread, self._inner.requester(reply_to))
 
     def serve(
         self,

@@ -1,4 +1,4 @@
-"""Declares the options of `Client.producer` and `Client.queue` for the blocking methods that pass them on.
+"""Declares the options of generic methods of `Client`, for the blocking methods that pass them on.
 
 A wrapper with a ``ParamSpec`` would lose the default of the value's type. A test compares these with the signatures.
 """
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Literal, TypedDict
 
 from raftmq.client.times import Duration
-from raftmq.client.types import Acks
+from raftmq.client.types import Acks, Headers, Key
 
 
 class ProducerOptions(TypedDict, total=False):
@@ -36,3 +36,13 @@ class QueueOptions(TypedDict, total=False):
     unavailable_timeout_ms: Duration
     key_run_max: int
     create_group: bool
+
+
+class RequestOptions(TypedDict, total=False):
+    topic: str
+    exchange: str
+    routing_key: str
+    key: Key
+    headers: Headers
+    id: str
+    timeout_ms: Duration

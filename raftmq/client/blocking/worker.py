@@ -56,6 +56,7 @@ class BlockingMessage[V = bytes | None]:
     release = waited(QueueMessage.release)
     retry = waited(QueueMessage.retry)
     park = waited(QueueMessage.park)
+    reply = waited(QueueMessage.reply)
     extend = waited(QueueMessage.extend)
 
     def __init__(self, thread: LoopThread, inner: QueueMessage[V]) -> None:

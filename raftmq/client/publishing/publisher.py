@@ -7,23 +7,29 @@ the records or the timeout expires, and each attempt appends only to the topics 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import TYPE_CHECKING
 
 from raftmq.client.admin.exchanges import Exchanges, Published, TopicReceipt, wire_headers
+from raftmq.client.handling.requests import Request, send_reply
 from raftmq.client.handling.sender import new_message_id
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import Router
 from raftmq.client.producing.record_encoding import check_acks, check_are_records, delays_of, record_to_proto
 from raftmq.client.publishing.grouping import GroupingSender
 from raftmq.client.publishing.record_ids import append_with_ids
-from raftmq.client.publishing.requester import Request, Requester, reply_record
+from raftmq.client.publishing.requester import Requester
 from raftmq.client.publishing.retrier import IdempotentRetrier
 from raftmq.client.times import Duration, Time, to_ms
 from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
-from raftmq.client.values import header_pairs
+from raftmq.client.values import UNTYPED, header_pairs
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError
 from raftmq.v1 import broker_pb2, exchanges_pb2
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 ROUTING_KEY = "raftmq-routing-key"
 """The header that holds the routing key with which a record was published."""
@@ -113,6 +119,14 @@ class PublishingClient:
         self._grouping_sender = GroupingSender(router)
         self.exchanges = Exchanges(router)
         """Manages exchanges and bindings."""
+        self._shared_requester: Requester | None = None
+
+    def time_ms(self) -> int:
+        """Return the cluster's time in milliseconds since the Unix epoch.
+
+        It is accurate to within one round trip to a node, and may differ from this machine's clock.
+        """
+        return self._router.metadata.clock.time_ms()
 
     async def send_once(
         self,
@@ -255,24 +269,33 @@ class PublishingClient:
                 raise_failure(published)
         return published
 
-    def requester(self, reply_to: str) -> Requester:
-        """Create a requester that receives its replies on the topic `reply_to`. See `Requester.request`."""
+    def requester(self, reply_to: str | None = None) -> Requester:
+        """Create a requester that receives all its replies on the existing topic `reply_to`.
+
+        With None, the replies to requests for "payments" go to "payments.replies", which is created if it is missing.
+        Every requester reads the whole reply topic, and skips the replies to the others.
+        """
         return Requester(reply_to, self, self._router)
 
-    async def request(
+    async def request[R = bytes | None](
         self,
         value: Value,
         *,
-        reply_to: str,
         topic: str = "",
         exchange: str = "",
         routing_key: str = "",
         key: Key = None,
         headers: Headers = (),
+        id: str = "",
+        reply: TypeForm[R] = UNTYPED,
+        reply_to: str | None = None,
         timeout_ms: Duration = 30_000,
-    ) -> ConsumedRecord:
-        """Send one request, and return the reply. See `Requester.request`. For many requests, open a `requester`."""
-        async with self.requester(reply_to) as requester:
+    ) -> ConsumedRecord[R]:
+        """Send a request, and return the reply. See `Requester.request` and `requester`.
+
+        The calls without `reply_to` share one requester. For many requests with it, open a `requester` yourself.
+        """
+        async with await self._requester_block(reply_to) as requester:
             return await requester.request(
                 value,
                 topic=topic,
@@ -280,8 +303,21 @@ class PublishingClient:
                 routing_key=routing_key,
                 key=key,
                 headers=headers,
+                id=id,
+                reply=reply,
                 timeout_ms=timeout_ms,
             )
+
+    async def _requester_block(self, reply_to: str | None) -> AbstractAsyncContextManager[Requester]:
+        if reply_to is not None:
+            return self.requester(reply_to)
+        if self._shared_requester is None:
+            self._shared_requester = await self.requester().__aenter__()  # this does not suspend
+        return nullcontext(self._shared_requester)
+
+    async def _close_shared_requester(self) -> None:
+        if self._shared_requester is not None:
+            await self._shared_requester.__aexit__()
 
     async def reply(
         self, request: Request, value: Value, *, headers: Headers = (), timeout_ms: Duration = 30_000
@@ -290,6 +326,4 @@ class PublishingClient:
 
         Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
-        topic, record = reply_record(request, value, headers)
-        [receipt] = await self.send_once(topic, [record], message_id=new_message_id(), timeout_ms=timeout_ms)
-        return receipt
+        return await send_reply(self, request, value, headers, to_ms(timeout_ms))

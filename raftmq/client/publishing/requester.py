@@ -1,72 +1,70 @@
-"""Sends requests, and matches replies to them.
+"""Sends requests, and waits for their replies. ``handling.requests`` has the headers.
 
-Request-reply uses ordinary topics and two headers::
+A request without an id is a record that expires at its deadline. A request with an id must be handled once, however
+often it is sent, so only one record for it may be in the queue, and the next one needs proof that it has expired:
 
-    requester ── raftmq-reply-to: replies, raftmq-correlation-id: 7f.. ──> topic or exchange ──> responder
-              <───────────────────── topic "replies", raftmq-correlation-id: 7f.. ──────────────────┘
+    append under the id ── new ───────────────────────────────────┐
+             ^             └─ known: read the replies stored since ─┴─> a reply, or "failed": return it
+             └── with the expired record's offset added to the id <──── "expired" for that record
 
-This is a convention between clients, and the broker is unaware of it. Requests and replies are stored, ordered and
-replicated like any other record. Several requesters can share a reply topic, because each skips the others' replies.
+The broker would drop an expired record without a trace. So this record has no expiry time, and the responder's worker
+checks its deadline instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol, Self
+from contextlib import aclosing, suppress
+from datetime import timedelta
+from functools import partial
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Protocol, Self
 from uuid import uuid4
 
 from raftmq.client.admin.exchanges import Published
-from raftmq.client.consuming.consumer import Consumer, Start
-from raftmq.client.consuming.fetcher import FetchSettings
+from raftmq.client.admin.topics import Admin
+from raftmq.client.handling.requests import CORRELATION_ID, REPLY_TO, STATUS, Status, deadline_header, header
+from raftmq.client.handling.sender import Sender, new_message_id
 from raftmq.client.net.event_loop import LoopAffinity
+from raftmq.client.net.protobuf_conversion import in_range
 from raftmq.client.net.router import Router
-from raftmq.client.times import Duration, to_ms
-from raftmq.client.tracing import with_context
-from raftmq.client.types import BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
-from raftmq.core.records.batch import generated_id
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable, UnknownTopic
+from raftmq.client.publishing.grouping import GroupingSender
+from raftmq.client.publishing.record_ids import describe_current_topic, identify, produce_request
+from raftmq.client.publishing.reply_reader import Inbox, ReplyReader
+from raftmq.client.publishing.retrier import IdempotentRetrier
+from raftmq.client.times import EPOCH, Duration, to_ms
+from raftmq.client.tracing import trace_send, with_context
+from raftmq.client.types import ConsumedRecord, Headers, Key, NewRecord, Value
+from raftmq.client.values import UNTYPED, codec_for
+from raftmq.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    Outcome,
+    PreconditionFailed,
+    RaftmqError,
+    Unavailable,
+    UnknownTopic,
+)
 
-REPLY_TO = "raftmq-reply-to"
-"""The request header that names the topic for the reply."""
-CORRELATION_ID = "raftmq-correlation-id"
-"""The header that matches a reply to its request. Both have the same value."""
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
-_READING = FetchSettings(prefetch_bytes=1024 * 1024, on_trimmed="earliest")
-"""Replies that are removed before they are read are skipped, because no request is waiting for them any more."""
-
-
-class Request(Protocol):
-    """A consumed record or a queue message that can be replied to."""
-
-    @property
-    def headers(self) -> Sequence[tuple[str, bytes]]: ...
-
-
-def header(record: Request, name: str) -> bytes | None:
-    """Return the value of the first header with this name, or None if the record has none."""
-    return next((value for header_name, value in record.headers if header_name == name), None)
-
-
-def reply_record(request: Request, value: Value, headers: Headers) -> tuple[str, NewRecord]:
-    """Return the topic and the record of the reply to `request`. Raises InvalidArgument if it expects no reply."""
-    reply_to = header(request, REPLY_TO)
-    if not reply_to:
-        raise InvalidArgument(
-            f"the record has no {REPLY_TO} header, so there is nowhere to send a reply", field="record"
-        )
-    correlation_id = header(request, CORRELATION_ID)
-    correlation = [] if correlation_id is None else [(CORRELATION_ID, correlation_id)]
-    # The correlation id is also the key, which spreads replies over the partitions.
-    return reply_to.decode(), NewRecord(value, correlation_id, [*with_context(headers), *correlation])
+REPLY_RETENTION_MS_MIN = 3_600_000
+CLOCK_SKEW_MS_MAX = 60_000
+"""A reply's append time may be this much earlier than its request's, because another node may have stamped it."""
 
 
-class _Sender(Protocol):
-    """The methods of `Client` that send a request."""
+class RequestFailed(PreconditionFailed):
+    """The responder has dead-lettered the request. The message has its reason. Only clients raise this error."""
 
-    async def send_once(
-        self, topic: str, records: Sequence[NewRecord], *, message_id: str, timeout_ms: int
-    ) -> tuple[BatchReceipt, ...]: ...
+    default_outcome = Outcome.UNKNOWN
+
+
+class _Publisher(Sender, Protocol):
+    """The parts of `Client` that send a request."""
+
+    _grouping_sender: GroupingSender
 
     async def publish_batch(
         self, exchange: str, records: Sequence[NewRecord], *,
@@ -74,23 +72,62 @@ class _Sender(Protocol):
     ) -> Published: ...  # fmt: skip
 
 
-class Requester:
-    """Sends concurrent requests, and reads their replies from one topic. Create it with `Client.requester`.
+class _Answers:
+    """Sorts the records that come back for one request."""
 
-    It stays usable after an outage of any length, and after the reply topic was deleted and created again.
+    def __init__(self, inbox: Inbox) -> None:
+        self.last_error = ""
+        """Why the responder's last attempt has failed, if one has."""
+        self._inbox = inbox
+        self._expired_offsets: set[bytes] = set()
+
+    def reply_in(self, record: ConsumedRecord) -> ConsumedRecord | None:
+        """Return `record` if it is the reply, and otherwise note its status. Raises RequestFailed."""
+        status = header(record, STATUS)
+        if status is None:
+            return record
+        value = record.value or b""
+        match status.decode(errors="replace"):
+            case Status.FAILED:
+                raise RequestFailed(value.decode(errors="replace"))
+            case Status.RETRYING:
+                self.last_error = value.decode(errors="replace")
+            case Status.EXPIRED:
+                self._expired_offsets.add(value)
+        return None
+
+    def has_expired(self, offset: int) -> bool:
+        return b"%d" % offset in self._expired_offsets
+
+    async def reply(self) -> ConsumedRecord:
+        while (found := await self.next_reply()) is None:
+            pass
+        return found
+
+    async def next_reply(self) -> ConsumedRecord | None:
+        """Wait for the next record, and return it if it is the reply."""
+        record = await self._inbox.get()
+        if isinstance(record, RaftmqError):
+            raise record
+        return self.reply_in(record)
+
+
+class Requester:
+    """Sends concurrent requests, and reads their replies. Create it with `Client.requester`.
+
+    It stays usable after an outage of any length, and after a reply topic was deleted.
     """
 
-    def __init__(self, reply_to: str, client: _Sender, router: Router) -> None:
+    def __init__(self, reply_to: str | None, client: _Publisher, router: Router) -> None:
         self.reply_to = reply_to
+        """The topic for all replies, or None if each destination has its own."""
         self._router = router
         self._client = client
-        self._pending_replies: dict[bytes, asyncio.Future[ConsumedRecord]] = {}
-        self._reader_task: asyncio.Task[None] | None = None
-        self._restart_lock = asyncio.Lock()
+        self._readers: dict[str, ReplyReader] = {}
         self._is_closed = False
         self._loop_affinity = LoopAffinity("the requester")
 
-    async def request(
+    async def request[R = bytes | None](
         self,
         value: Value,
         *,
@@ -99,114 +136,137 @@ class Requester:
         routing_key: str = "",
         key: Key = None,
         headers: Headers = (),
+        id: str = "",
+        reply: TypeForm[R] = UNTYPED,
         timeout_ms: Duration = 30_000,
-    ) -> ConsumedRecord:
+    ) -> ConsumedRecord[R]:
         """Send a request to a topic or an exchange, and return the first reply.
 
-        The request is an ordinary record that stays in the topic, so it may still be processed after this call times
-        out. Calling again sends a second request.
+        The request expires with `timeout_ms`: no queue worker begins to handle it after that, though one that has begun
+        may finish. Consumers read it like any other record.
 
-        Raises Unroutable if an exchange routes to no topic, DeadlineExceeded (outcome UNKNOWN) if no reply arrives, and
-        any error from sending or reading.
+        - id: makes the request safe to repeat from any process, within the topic's ``message_id_window_ms``. A repeat
+          gets the reply or the failure of the first call, also if that has timed out, and is handled only if the first
+          one has expired. It needs a `topic`, and the same `key` and reply topic. The responder sees the id.
+        - reply: the type to parse the reply's value as. See `Client.topic_consumer`.
+
+        Raises RequestFailed once the responder dead-letters the request. Raises DeadlineExceeded (outcome UNKNOWN) if
+        no reply arrives, with the responder's last error if its handler has failed. Raises Unroutable if an exchange
+        routes to no topic, and any error from sending or reading.
         """
         if bool(topic) == bool(exchange):
             raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
-        self._loop_affinity.check()
+        if id and exchange:
+            raise InvalidArgument("a request with an id must be sent to a topic", field="id")
         timeout_ms = to_ms(timeout_ms)
-        correlation_id = uuid4().hex
-        message_id = generated_id(correlation_id)
-        reply_headers = [(REPLY_TO, self.reply_to.encode()), (CORRELATION_ID, correlation_id.encode())]
-        record = NewRecord(value, key, [*with_context(headers), *reply_headers])
-        reply: asyncio.Future[ConsumedRecord] = asyncio.get_running_loop().create_future()
+        in_range(1, 2**31 - 1, timeout_ms=timeout_ms)
+        codec = codec_for(reply)
+        self._loop_affinity.check()
+        correlation_id = sha256(repr((topic, id)).encode()).hexdigest()[:32] if id else uuid4().hex
+        reader = self._reader(self.reply_to or f"{topic or exchange}.replies")
+        retrier = IdempotentRetrier(self._router, self._client._grouping_sender, timeout_ms)
+        answers = None
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._ensure_reading()
-                self._pending_replies[correlation_id.encode()] = reply
-                if topic:
-                    await self._client.send_once(topic, [record], message_id=message_id, timeout_ms=timeout_ms)
-                else:
-                    await self._client.publish_batch(
-                        exchange,
-                        [record],
-                        routing_key=routing_key,
-                        headers=record.headers,
-                        mandatory=True,
-                        message_id=message_id,
-                        timeout_ms=timeout_ms,
-                    )
-                return await reply
+                await self._begin_reading(reader, topic, retrier)
+                deadline_ms = self._client.time_ms() + retrier.left_ms
+                own = [deadline_header(deadline_ms, topic), (REPLY_TO, reader.topic), (CORRELATION_ID, correlation_id)]
+                record = NewRecord(value, key, [*own, *with_context(headers)], id=id)
+                with reader.inbox(correlation_id.encode()) as inbox:
+                    answers = _Answers(inbox)
+                    if id:
+                        found = await self._ask_once(topic, record, correlation_id, reader, answers, retrier)
+                    else:
+                        expiring = record._replace(expires_at_ms=deadline_ms)
+                        await self._send(topic, exchange, routing_key, expiring, retrier)
+                        found = await answers.reply()
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"no reply in topic {self.reply_to} within {timeout_ms} ms", outcome=Outcome.UNKNOWN
-            ) from None
-        finally:
-            self._pending_replies.pop(correlation_id.encode(), None)
-            if not reply.cancel() and not reply.cancelled():
-                reply.exception()  # asyncio would log it if sending has failed too
+            text = f"no reply in topic {reader.topic} within {timeout_ms} ms"
+            if answers is not None and answers.last_error:
+                text += f"; the responder's last attempt failed with {answers.last_error}"
+            raise DeadlineExceeded(text, outcome=Outcome.UNKNOWN) from None
+        result: ConsumedRecord[Any] = found if codec is None else codec.decode_record(found)
+        return result
 
     async def __aenter__(self) -> Self:
-        self._reader_task = await self._start_reading()
         self._is_closed = False
+        if self.reply_to:
+            await self._reader(self.reply_to).ensure_reading()
         self._loop_affinity.bind_to_running_loop()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        assert self._reader_task is not None
         self._is_closed = True
-        self._reader_task.cancel()
-        await asyncio.wait({self._reader_task})
+        readers, self._readers = self._readers, {}
+        for reader in readers.values():
+            await reader.close()
 
-    async def _ensure_reading(self) -> None:
-        """Start reading again if an error has ended that. Raises the error if it persists."""
-        async with self._restart_lock:
-            assert self._reader_task is not None
-            if self._reader_task.done() and not self._is_closed:
-                self._reader_task = await self._start_reading()
-            if self._is_closed:
-                if not self._reader_task.cancelling():  # it was started while the requester was closed
-                    self._reader_task.cancel()
-                raise Unavailable("the requester is closed", outcome=Outcome.NOT_APPLIED)
+    def _reader(self, topic: str) -> ReplyReader:
+        if self._is_closed:
+            raise Unavailable("the requester is closed", outcome=Outcome.NOT_APPLIED)
+        if topic not in self._readers:
+            self._readers[topic] = ReplyReader(topic, self._router)
+        return self._readers[topic]
 
-    async def _start_reading(self) -> asyncio.Task[None]:
-        """Read from the current end of the topic, which must be known before a request is sent."""
-        reader = await self._open_reader("latest")
-        # An eager task has entered the block that closes the reader before anyone can cancel it.
-        return asyncio.Task(
-            self._read(reader), loop=asyncio.get_running_loop(), name="raftmq-replies", eager_start=True
+    async def _begin_reading(self, reader: ReplyReader, topic: str, retrier: IdempotentRetrier) -> None:
+        """Have `reader` get every record from now on, and create its topic unless the program has named that."""
+        if self.reply_to:
+            await reader.ensure_reading()
+            return
+        with suppress(UnknownTopic):
+            await retrier.run_with_retries(reader.ensure_reading)
+            return
+        # A reply must be kept for as long as its request's id is remembered.
+        window_ms = (await self._router.metadata.topic(topic)).message_id_window_ms if topic else 0
+        retention_ms = max(REPLY_RETENTION_MS_MIN, 2 * window_ms)
+        create = Admin(self._router).create_topic
+        await retrier.run_with_retries(
+            partial(create, reader.topic, partitions=1, retention_ms=retention_ms, exist_ok=True)
         )
+        await retrier.run_with_retries(reader.ensure_reading)
 
-    async def _open_reader(self, start: Start) -> Consumer:
-        reader = Consumer(self.reply_to, self._router, _READING, partitions=None, start=start, until=None)
-        return await reader.__aenter__()
+    async def _send(
+        self, topic: str, exchange: str, routing_key: str, record: NewRecord, retrier: IdempotentRetrier
+    ) -> None:
+        if topic:
+            await self._client.send_once(topic, [record], message_id=new_message_id(), timeout_ms=retrier.left_ms)
+        else:
+            await self._client.publish_batch(
+                exchange,
+                [record],
+                routing_key=routing_key,
+                headers=record.headers,
+                mandatory=True,
+                message_id=new_message_id(),
+                timeout_ms=retrier.left_ms,
+            )
 
-    async def _read(self, reader: Consumer) -> None:
-        """Pass replies to their requests until an error occurs that neither waiting nor a new reader cures."""
-        reason = "the requester is closed"
-        try:
-            while True:
-                try:
-                    async for record in reader:
-                        waiting = self._pending_replies.get(header(record, CORRELATION_ID) or b"")
-                        if waiting is not None and not waiting.done():
-                            waiting.set_result(record)
-                    return
-                except UnknownTopic:
-                    # If the topic was created again, it may already have the replies to pending requests.
-                    await reader.close()
-                    reader = await self._open_reader("earliest")
-                except RaftmqError as error:
-                    if not error.retriable:
-                        raise
-        except RaftmqError as error:
-            reason = error.message
-        finally:
-            try:
-                await reader.close()
-            finally:
-                self._fail_pending_requests(reason)  # last, so that no request begins to wait after it
-
-    def _fail_pending_requests(self, reason: str) -> None:
-        for waiting in self._pending_replies.values():
-            if not waiting.done():
-                text = f"no more replies are read from topic {self.reply_to}: {reason}"
-                waiting.set_exception(Unavailable(text, outcome=Outcome.UNKNOWN))
+    async def _ask_once(
+        self,
+        topic: str,
+        record: NewRecord,
+        correlation_id: str,
+        reader: ReplyReader,
+        answers: _Answers,
+        retrier: IdempotentRetrier,
+    ) -> ConsumedRecord:
+        """Return the reply to a request with an id, and append the request only if no earlier one can be handled."""
+        identified = identify(record, self._router.metadata.clock)
+        partition = identified.partition_in(await describe_current_topic(self._router, retrier, topic))
+        record_id = first_id = f"request {correlation_id}"
+        while True:
+            with trace_send(topic, [record], message_id=record.id):
+                [receipt] = await retrier.produce(
+                    produce_request(topic, partition, [identified._replace(id=record_id)])
+                )
+            [place] = receipt.places
+            if place.duplicate and record_id == first_id:
+                since = EPOCH + timedelta(milliseconds=place.append_time_ms - CLOCK_SKEW_MS_MAX)
+                async with aclosing(reader.stored_records(correlation_id.encode(), since)) as stored:
+                    async for earlier in stored:
+                        if answers.reply_in(earlier) is not None:
+                            return earlier
+            while not answers.has_expired(place.offset):
+                if (found := await answers.next_reply()) is not None:
+                    return found
+            record_id = f"{first_id} after {place.offset}"

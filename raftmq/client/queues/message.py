@@ -19,13 +19,15 @@ from raftmq.client.completion.handler_records import (
     wait_until_stored,
 )
 from raftmq.client.completion.open_objects import OpenObjects
+from raftmq.client.handling.requests import DEADLINE, Status, parse_deadline, send_reply, send_status
+from raftmq.client.handling.sender import Sender
 from raftmq.client.net.event_loop import check_loop, is_current_task_cancelling
 from raftmq.client.queues.acknowledgements import AckReceipt, SettleCallback, SettleKind, Settler, SettleResult
 from raftmq.client.queues.leases import Lease as Lease
 from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
 from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing, processing, trace_send, with_work
-from raftmq.client.types import Acks, BatchReceipt, NewRecord, id_in
+from raftmq.client.types import Acks, BatchReceipt, Headers, NewRecord, Value, id_in
 from raftmq.client.verdicts import DeadLetter, Retry, describe_error, verdict_in
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
@@ -54,6 +56,7 @@ class MessageOwner(Protocol):
     group: str
     _leases: LeaseRenewer
     _open_objects: OpenObjects
+    _sender: Sender | None
 
     def _settler(self, partition: int) -> Settler: ...
     def _acknowledge_in_background(self, message: QueueMessage[Any], *, from_thread: bool = False) -> bool: ...
@@ -131,6 +134,8 @@ class QueueMessage[V = bytes | None]:
     """The producer's timestamp in milliseconds since the Unix epoch, or None if it set none."""
     is_settled: bool = False
     """Whether the application has settled the message, or handed it to another process."""
+    _deadline_ms = 0
+    """If the message is a request, when its caller gives up."""
     _key_run: KeyOrder | None = None
     """The messages with the same key that were leased with this one. It is set while this is the key's current message.
     """
@@ -138,6 +143,8 @@ class QueueMessage[V = bytes | None]:
     """The settlement that the application has called but not yet awaited."""
     _settle_error: RaftmqError | None = None
     """The error that rejected the last settlement."""
+    _reply_error: RaftmqError | None = None
+    """The error of the last reply, which counts as `_settle_error` until another reply is sent."""
     _is_handled = False
     """Whether the worker acknowledges the message in the background."""
     _is_in_transaction = False
@@ -165,6 +172,8 @@ class QueueMessage[V = bytes | None]:
             self.key = record.key
         if record.headers:
             self.headers = tuple([(header.name, header.value) for header in record.headers[:]])
+            if self.headers[0][0] == DEADLINE:
+                self._deadline_ms = parse_deadline(self.headers[0][1], self.topic, record.expires_at_ms)
         if record.timestamp_ms:
             self.timestamp_ms = record.timestamp_ms
         self.append_time_ms = wire.append_time_ms
@@ -265,6 +274,21 @@ class QueueMessage[V = bytes | None]:
         """
         await self._settle(SettleKind.PARK, reason=reason, error=error)
 
+    @_remember_settlement_call
+    async def reply(self, value: Value, *, headers: Headers = ()) -> None:
+        """Reply to this request, and wait until the reply is stored. The message must still be acknowledged.
+
+        Raises the errors of `Client.reply`. After one, the end of the handler or block retries the message.
+        """
+        self._requested_settlement = None
+        if self._settle_error is self._reply_error:
+            self._settle_error = None
+        try:
+            await self._send_reply(value, headers)
+        except RaftmqError as error:
+            self._settle_error = self._reply_error = error
+            raise
+
     async def extend(self, lease_ms: Duration | None = None, *, alone: bool = False) -> None:
         """Extend the lease (visibility timeout) to `lease_ms` from now (100 ms to 12 h), or by the queue's lease time
         if that is None.
@@ -302,6 +326,21 @@ class QueueMessage[V = bytes | None]:
         if alone and not self.is_settled:
             self._worker._leases.watch(self.delivery)
 
+    @property
+    def _sender(self) -> Sender:
+        assert self._worker._sender is not None
+        return self._worker._sender
+
+    async def _send_reply(self, value: Value, headers: Headers) -> None:
+        check_loop("the message", self.delivery.lease.loop)
+        await send_reply(self._sender, self, value, headers)
+
+    async def _expire(self) -> None:
+        """Finish a request that is past its deadline. Its caller can repeat one with an id only once it knows that."""
+        if self.id is not None:
+            await send_status(self._sender, self, Status.EXPIRED, str(self.offset))
+        await self.ack()
+
     async def _release_unseen(self) -> None:
         """Release a message that the application has not seen, which does not count as a delivery."""
         self._requeue_key_followers()
@@ -332,6 +371,8 @@ class QueueMessage[V = bytes | None]:
             error = _checked_error_text(error, reason, delay_ms)
             if self._key_run is not None and kind is not SettleKind.RELEASE:
                 await self._key_run.wait_for_earlier_acks()
+            if self._deadline_ms and kind is SettleKind.PARK:  # first, because a dead letter is not delivered again
+                await send_status(self._sender, self, Status.FAILED, f"{reason}: {error}" if error else reason)
             result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
         except BaseException as failure:
             self._on_settle_failed(failure)
@@ -340,6 +381,9 @@ class QueueMessage[V = bytes | None]:
             self._mark_finished()
         else:
             self.settled()
+        if self._deadline_ms and kind is SettleKind.RETRY:
+            with contextlib.suppress(RaftmqError):  # the caller then gets only its timeout
+                await send_status(self._sender, self, Status.FAILED if result.is_at_end else Status.RETRYING, error)
         return result
 
     def _hold(self, identity: int) -> None:

@@ -80,19 +80,23 @@ class PrefetchBuffer:
             ):
                 delivery.taken = now
                 self.demand.note_delivered(now)
-                if self._codec is None or self._decode(message, self._codec):
+                if (self._codec is None and not message._deadline_ms) or self._admit(message):
                     return message
             else:
                 self.mailbox.post(self.release, [message])
         return None
 
-    def _decode(self, message: QueueMessage[Any], codec: Codec) -> bool:
-        """Parse the message's value, or dead-letter the message and return False.
+    def _admit(self, message: QueueMessage[Any]) -> bool:
+        """Parse the message's value. Return False instead, and finish the message, if it is invalid or has expired.
 
         This happens when its turn has come, so that it does not overtake an earlier message with its key.
         """
+        if message._deadline_ms and message._sender.time_ms() >= message._deadline_ms:
+            self.mailbox.post(self._settle_in_background, _expire(message))
+            return False
         try:
-            message.value = codec.decode(message.value)
+            if self._codec is not None:
+                message.value = self._codec.decode(message.value)
         except InvalidValue as error:
             self.mailbox.post(self._settle_in_background, _dead_letter(message, error))
             return False
@@ -269,11 +273,23 @@ class PrefetchBuffer:
             poll.cancel()
 
 
+async def _expire(message: QueueMessage) -> None:
+    _log.info("%r is not handled, because its caller has given up", message)
+    try:
+        await message._expire()
+    except RaftmqError as failure:
+        _log.warning("%r has expired, and could not be finished: %r", message, failure)
+        if failure.retriable:
+            await _release_all([message])
+
+
 async def _dead_letter(message: QueueMessage, error: InvalidValue) -> None:
     try:
         await message.park(error.reason, error=error.__cause__ or error)
     except RaftmqError as failure:
         _log.warning("%r is %s, and could not be dead-lettered: %r", message, error.reason, failure)
+        if failure.retriable:
+            await _release_all([message])
     else:
         _log.warning("%r is %s, and is now a dead letter", message, error.reason)
 

@@ -16,6 +16,7 @@ from raftmq.client.completion.failures import close_at_end_of_block
 from raftmq.client.completion.open_objects import OpenObjects
 from raftmq.client.handling.functions import Handle, Hook, check_handler, check_hook, with_hook
 from raftmq.client.handling.jobs import Job, ReaderJob
+from raftmq.client.handling.sender import Sender
 from raftmq.client.handling.stopping import RunUntil, stop_event
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.protobuf_conversion import in_range
@@ -67,6 +68,9 @@ class QueueWorker[V = bytes | None]:
     has finished the previous one. If that one is retried or released, or takes over a second, the rest are released
     unseen.
 
+    **Requests.** A request whose caller has given up is acknowledged without being handed to the application. The
+    caller of any other is told when it is retried or dead-lettered. See `Requester.request`.
+
     **Partitions.** Without a list of partitions, the worker receives from all of them, including those added later.
 
     The worker survives leader changes and node failures, waits while its group is paused, and follows its topic if that
@@ -74,13 +78,20 @@ class QueueWorker[V = bytes | None]:
     """
 
     def __init__(
-        self, router: Router, topic: str, group: str, settings: WorkerSettings, open_objects: OpenObjects
+        self,
+        router: Router,
+        topic: str,
+        group: str,
+        settings: WorkerSettings,
+        open_objects: OpenObjects,
+        sender: Sender | None = None,
     ) -> None:
         self.topic = topic
         self.group = group
         self._router = router
         self._settings = settings
         self._open_objects = open_objects
+        self._sender = sender
         self._settlers: dict[int, Settler] = {}
         self._shutdown_timeout = ShutdownTimeout()
         self._was_opened = False

@@ -9,7 +9,7 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import CORRELATION_ID, REPLY_TO, Client, NewRecord
-from raftmq.client.publishing.requester import header
+from raftmq.client.handling.requests import header
 from raftmq.common import rpc_methods
 from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome

@@ -35,7 +35,7 @@ from raftmq.cli.input.line_splitter import argument_bytes
 from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
 from raftmq.client.admin.queues import PeekedMessage, ProcessedKey, SettledTokens, State
-from raftmq.client.publishing.requester import REPLY_TO, header
+from raftmq.client.handling.requests import REPLY_TO, header
 from raftmq.client.queues.message import LEASE_MS_MAX, LEASE_MS_MIN, QueueMessage
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.types import NewRecord
