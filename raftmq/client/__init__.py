@@ -76,6 +76,7 @@ from raftmq.client.net.connection import AddressMap
 from raftmq.client.producing.producer import Producer
 from raftmq.client.publishing.requester import Requester, RequestFailed
 from raftmq.client.queues.acknowledgements import AckReceipt
+from raftmq.client.queues.fake_message import FakeMessage
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.worker import QueueWorker
 from raftmq.client.retry import RetryPolicy
@@ -146,6 +147,7 @@ __all__ = [
     "ExchangeDescription",
     "Exchanges",
     "Explanation",
+    "FakeMessage",
     "GivenUpDisk",
     "GroupConsumer",
     "GroupDescription",

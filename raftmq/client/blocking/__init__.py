@@ -15,6 +15,7 @@ batches with the thread through its ``mailbox``. A client can be shared between 
 
 from raftmq.client.blocking.client import BlockingClient, connect
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
+from raftmq.client.blocking.fake_message import FakeMessage
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.receipts import DeliveryCallback
 from raftmq.client.blocking.requester import BlockingRequester
@@ -33,5 +34,6 @@ __all__ = [
     "BlockingTransaction",
     "BlockingWorker",
     "DeliveryCallback",
+    "FakeMessage",
     "connect",
 ]

@@ -368,7 +368,7 @@ class QueueMessage[V = bytes | None]:
         else:
             note_verdict(self._handler_records(), will_be_repeated=kind is not SettleKind.PARK)
         try:
-            error = _checked_error_text(error, reason, delay_ms)
+            error = checked_error_text(error, reason, delay_ms)
             if self._key_run is not None and kind is not SettleKind.RELEASE:
                 await self._key_run.wait_for_earlier_acks()
             if self._deadline_ms and kind is SettleKind.PARK:  # first, because a dead letter is not delivered again
@@ -596,7 +596,7 @@ async def wait_for_earlier_acks(messages: Sequence[QueueMessage[Any]]) -> None:
             await message._key_run.wait_for_earlier_acks()
 
 
-def _checked_error_text(error: object, reason: object, delay_ms: object) -> str:
+def checked_error_text(error: object, reason: object, delay_ms: object) -> str:
     """Return the text of a verdict's `error`. Raises InvalidArgument if one of the arguments has the wrong type."""
     if not isinstance(reason, str):
         raise InvalidArgument(f"must be a str, not {type(reason).__name__}", field="reason")
