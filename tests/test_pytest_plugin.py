@@ -72,6 +72,64 @@ def test_faults_still_work_beside_another_cluster(orders, raftmq_session_cluster
     assert orders.send(b"second").offset == 1
 """
 
+ISOLATED = """
+import boto3
+import pika
+import pytest
+import raftmq
+
+folders = []
+
+@pytest.fixture
+def client(raftmq_cluster):
+    folders.append(raftmq_cluster.folder)
+    with raftmq.blocking.connect() as client:
+        yield client
+
+def use_everything(cluster, client):
+    assert not (client.sync.admin.list_topics() or client.sync.groups.list() or client.sync.admin.list_quotas())
+    assert not client.sync.transactions.list("open")
+    client.sync.admin.create_topic("orders", partitions=1)
+    client.sync.exchanges.declare("events", "fanout")
+    client.sync.exchanges.bind("events", topic="orders")
+    [receipt] = client.send_once("orders", [raftmq.NewRecord("a", id="a")])
+    assert (receipt.base_offset, receipt.duplicate) == (0, False)
+    seen = []
+    client.serve(
+        client.queue("orders", "q").handled_by(seen.append),
+        client.consumer("orders", group="g").handled_by(seen.append),
+        until="empty",
+    )
+    assert len(seen) == 2
+    with pika.BlockingConnection(pika.URLParameters(cluster.amqp_urls[0])) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        assert channel.queue_declare("mail", durable=True).method.message_count == 0
+        channel.queue_bind("mail", "amq.direct", "mail")
+        channel.basic_publish("amq.direct", "mail", b"a")
+    keys = {"aws_access_key_id": "x", "aws_secret_access_key": "x", "region_name": "x"}
+    sqs = boto3.client("sqs", endpoint_url=cluster.sqs_endpoints[0], **keys)
+    sqs.send_message(QueueUrl=sqs.create_queue(QueueName="jobs")["QueueUrl"], MessageBody="a")
+    transaction = client.transaction("left-open").open()
+    transaction.send("orders", "b")
+    client.run(transaction._inner._manager.wait_for_delivery())
+
+def test_first(raftmq_cluster, client):
+    use_everything(raftmq_cluster, client)
+
+def test_second_gets_the_same_nodes_and_changes_what_is_not_reset(raftmq_cluster, client):
+    use_everything(raftmq_cluster, client)
+    assert folders[0] == folders[1]
+    client.sync.admin.set_quota("reports", requests_per_s=1)
+
+def test_third_gets_new_nodes_and_kills_one(raftmq_cluster, client):
+    use_everything(raftmq_cluster, client)
+    raftmq_cluster.kill(1)
+
+def test_fourth_gets_new_nodes(client):
+    assert len(set(folders)) == 3
+"""
+
 
 def run_pytest(source: str, folder: Path, **variables: str) -> None:
     (folder / "test_user.py").write_text(source)
@@ -108,3 +166,10 @@ def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path) -> None:
     from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
 
     run_pytest(SHARED, tmp_path, **{BINARY_VARIABLE: str(find_toxiproxy_binary() or SWITCHED_OFF)})
+
+
+@pytest.mark.integration
+def test_pytest_cluster_fixture_reuses_nodes_but_nothing_that_a_test_has_made(tmp_path: Path) -> None:
+    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF
+
+    run_pytest(ISOLATED, tmp_path, **{BINARY_VARIABLE: SWITCHED_OFF})

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import sys
 from contextlib import AsyncExitStack
+from os import PathLike
 from pathlib import Path
 from typing import Any, Self
 
 from rich.console import Console
 
+from raftmq.client.admin.rpc_caller import RpcCaller
 from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.definitions.apply import apply_resources, raise_first_error
+from raftmq.errors import RaftmqError
+from raftmq.server.definitions.resource_loader import load_resources
 from raftmq.testing.chaos import faults, proxies
+from raftmq.testing.chaos.cluster_reset import delete_what_applications_create, describe_contents
 from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cluster
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_schema import Cut, FaultPlan, Kill, Pause
@@ -42,6 +48,8 @@ class ScriptedCluster:
         self._settings = Settings(folder, 0, sys.executable, launch, for_applications=True)
         self._exit_stack = AsyncExitStack()
         self._active_faults: list[Fault[Any]] = []
+        self._has_had_faults = False
+        self._initial_contents: object = None
 
     def __enter__(self) -> Self:
         self._thread = LoopThread()
@@ -87,6 +95,11 @@ class ScriptedCluster:
         """The SQS and SNS endpoint of each node, in the order of `nodes`."""
         return self.environment["RAFTMQ_SQS_ENDPOINTS"].split(",")
 
+    def apply(self, definitions: str | PathLike[str]) -> None:
+        """Create what a definitions file lists, as ``raftmq definitions apply`` does."""
+        call = RpcCaller(self._run_context.admin._router).call
+        raise_first_error(self._thread.run(apply_resources(call, load_resources(Path(definitions)))))
+
     def leader(self, topic: str, partition: int = 0) -> int:
         """Return the node that leads a partition. If an election is in progress, wait for it."""
         return self._thread.run(self._resolve_target_node(Kill(fault="kill", at=0, topic=topic, partition=partition)))
@@ -111,6 +124,20 @@ class ScriptedCluster:
         """Undo all faults, and wait until all nodes have rejoined the cluster."""
         self._thread.run(self._heal())
 
+    def try_to_reset(self) -> bool:
+        """Delete what a test has created, and return whether the cluster is then as good as a new one."""
+        return not self._has_had_faults and self._thread.run(self._try_to_reset())
+
+    async def _try_to_reset(self) -> bool:
+        context = self._run_context
+        if context.processes.running != context.processes.nodes:
+            return False
+        try:
+            await delete_what_applications_create(context.admin)
+            return await describe_contents(context.admin) == self._initial_contents
+        except RaftmqError:
+            return False
+
     async def _start(self) -> None:
         view = ProgressView(
             Console(quiet=True), "", self._exit_stack.enter_context(Recorder(self.folder / HISTORY_FILE))
@@ -118,6 +145,7 @@ class ScriptedCluster:
         capabilities = Capabilities(why_no_proxies=proxies.why_missing() or "")
         self._run_context = await start_cluster(_EXPERIMENT, self._settings, capabilities, view, self._exit_stack)
         self._run_context.observer.start()
+        self._initial_contents = await describe_contents(self._run_context.admin)
 
     async def _resolve_target_node(self, plan: Kill) -> int:
         await self._run_context.wait_for_role(plan)
@@ -128,6 +156,7 @@ class ScriptedCluster:
         if node not in self.nodes:
             raise ValueError(f"there is no node {node}; the nodes are {', '.join(map(str, self.nodes))}")
         fault = faults.fault_class(plan, self._run_context.capabilities)(plan, self._run_context)
+        self._has_had_faults = True
         self._active_faults.append(fault)
         self._thread.run(fault.inject())
         # The message layer has its proof only after the fault, when it has counted the messages that it dropped.
