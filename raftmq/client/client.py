@@ -159,6 +159,7 @@ class Client(PublishingClient):
         self._retry_policy = retry or RetryPolicy()
         self._pool = pool or ConnectionPool(address_map)
         self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
+        self._metadata.is_lazy = lazy
         super().__init__(Router(self._metadata, self._retry_policy))
         self._open_objects = open_objects or OpenObjects()
         self._transactional_ids = KnownIds(self._router)

@@ -15,6 +15,7 @@ from raftmq import NewRecord, QueueSettings, errors
 from tests.client.conftest import QUICK
 from tests.support.client.cluster import Fault
 from tests.support.client.either_client import block, done, on_client
+from tests.support.client.leases import until
 from tests.support.errors import field
 
 pytestmark = pytest.mark.extended
@@ -61,6 +62,15 @@ async def test_lazy_producer_reports_a_missing_topic_when_it_opens(cluster, monk
     async with raftmq.connect(cluster.addresses, lazy=True) as client:
         with pytest.raises(errors.UnknownTopic):
             await client.producer("missing").__aenter__()
+
+
+async def test_lazy_client_learns_of_the_other_nodes_from_its_first_call(cluster):
+    cluster.create("t")
+    async with raftmq.connect(cluster.addresses.split(",")[0], lazy=True, retry=QUICK) as client:
+        await client.send_once("t", [NewRecord("a")], message_id="a")
+        await until(lambda: client._metadata.image.nodes)
+        await cluster.disconnect(1)
+        assert await client.ping(timeout_ms=LONG_MS)
 
 
 async def test_ping_does_not_wait_for_a_node_that_hangs(cluster, client):

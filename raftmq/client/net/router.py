@@ -188,6 +188,8 @@ class MetadataCache:
         self._bootstrap_addresses = tuple(bootstrap)
         self.watchers: set[Callable[[], None]] = set()
         """The callbacks to run, in no particular order, after the cached topics have changed."""
+        self.is_lazy = False
+        """Whether the first response must prompt a refresh, because opening the client has made none."""
         self._shared_refresh = SingleFlight("raftmq-metadata", self._refresh)
         self._refreshed_at = 0.0
         """When `refresh_soon` last started a refresh, by the event loop's clock."""
@@ -434,6 +436,8 @@ class Router:
                 best_error = error if best_error is None else most_informative_error(best_error, error)
                 raise
             self.metadata.image.check_cluster(reply.header.cluster_id)
+            if self.metadata.is_lazy and not self.metadata.image.nodes:
+                self.metadata.refresh_soon()
             return reply
 
         try:
