@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self, cast
+from typing import Any, Self
 
 from raftmq.client.completion.failures import close_at_end_of_block, is_interruption
 from raftmq.client.completion.handler_records import HandlerRecords, records_of_caller
@@ -31,7 +31,6 @@ from raftmq.client.retry import may_retry_read
 from raftmq.client.times import Duration, Time
 from raftmq.client.types import (
     BatchReceipt,
-    HeaderPairs,
     Headers,
     Key,
     NewRecord,
@@ -579,16 +578,15 @@ class Producer[V = Value]:
             and (key is None or type(key) is bytes)
             and not timestamp_ms
             and schedule == UNSCHEDULED
-            and (encoded := encode_headers(cast("HeaderPairs", headers)) if headers else b"") is not None
+            and (encoded := encode_headers(headers) if headers else b"") is not None
         ):
             data = encode_with_headers(key, value, encoded)
             size = len(data) + RECORD_BYTES
         else:
-            key = key_bytes(key)
-            given = NewRecord(self._encoded_value(value), key, headers, timestamp_ms, *schedule)
-            record = encode(given, self._router.metadata.clock)
+            given: Any = value if self._codec is None else self._encoded_value(value)
+            record = encode(NewRecord(given, key, headers, timestamp_ms, *schedule), self._router.metadata.clock)
             data, size, timestamp = record.data, record.size, record.last_timestamp_ms
-            key = None if key is None else bytes(key)  # the caller may reuse its buffer
+            key = None if key is None else bytes(key_bytes(key) or b"")  # the caller may reuse its buffer
         if size > self._max_record_bytes or partition is not None or (key is None and self._needs_keys):
             self._check_limits(size, key, partition)
         return data, size, timestamp, schedule[2], key, partition

@@ -13,7 +13,7 @@ from typing import cast
 from raftmq.client.net.router import ClusterClock
 from raftmq.client.producing.accumulator import EncodedRecords
 from raftmq.client.times import to_epoch_ms, to_ms
-from raftmq.client.types import Acks, HeaderPairs, Headers, NewRecord
+from raftmq.client.types import Acks, Headers, NewRecord
 from raftmq.client.values import header_pairs, key_bytes, value_bytes
 from raftmq.core.records.batch import (
     PRIORITY_MAX,
@@ -42,12 +42,13 @@ _NUMBER_FIELDS: dict[str, type] = {
 def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
     """Convert a record to its protobuf message. Raises InvalidArgument."""
     try:
+        value, key, headers, timestamp_ms = record.value, record.key, record.headers, record.timestamp_ms
         message = types_pb2.Record(
-            key=key_bytes(record.key),
-            value=value_bytes(record.value),
-            timestamp_ms=to_epoch_ms(record.timestamp_ms or 0, "timestamp_ms"),
+            key=key if key is None or type(key) is bytes else key_bytes(key),
+            value=value if type(value) is bytes else value_bytes(value),
+            timestamp_ms=to_epoch_ms(timestamp_ms, "timestamp_ms") if timestamp_ms else 0,
         )
-        for name, content in header_pairs(record.headers):
+        for name, content in header_pairs(headers) if headers else ():
             message.headers.add(name=name, value=content)
         if record[4:] != _NO_OPTIONS:
             _set_options(message, record, clock)
@@ -60,10 +61,11 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
 def _set_options(message: types_pb2.Record, record: NewRecord, clock: ClusterClock) -> None:
     if record.id:
         raise InvalidArgument("a record's id works only in send_once, and without a message_id", field="id")
-    deliver_at_ms = delivery_time(
-        to_epoch_ms(record.deliver_at_ms, "deliver_at_ms"), to_ms(record.deliver_after_ms), clock
-    )
-    set_queue_options(message, deliver_at_ms, to_epoch_ms(record.expires_at_ms, "expires_at_ms"), record.priority)
+    deliver_at_ms = to_epoch_ms(record.deliver_at_ms, "deliver_at_ms") if record.deliver_at_ms else 0
+    if record.deliver_after_ms:
+        deliver_at_ms = delivery_time(deliver_at_ms, to_ms(record.deliver_after_ms), clock)
+    expires_at_ms = to_epoch_ms(record.expires_at_ms, "expires_at_ms") if record.expires_at_ms else 0
+    set_queue_options(message, deliver_at_ms, expires_at_ms, record.priority)
 
 
 def delays_of(records: Sequence[NewRecord]) -> list[int]:
@@ -75,18 +77,24 @@ def delays_of(records: Sequence[NewRecord]) -> list[int]:
 def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
     """Validate and encode one record. Raises InvalidArgument."""
     try:
-        stamp = to_epoch_ms(record.timestamp_ms or 0, "timestamp_ms")
+        stamp = record.timestamp_ms or 0
+        if type(stamp) is not int:
+            stamp = to_epoch_ms(stamp, "timestamp_ms")
         if not 0 <= stamp <= TIMESTAMP_MAX_MS:
             raise InvalidArgument(
                 f"must be between 0 and {TIMESTAMP_MAX_MS}, not {record.timestamp_ms}", field="timestamp_ms"
             )
         if record[4:] != _NO_OPTIONS:
             data = plain_records([record_to_proto(record, clock)]).payload
-        elif record.headers:
-            headers = encode_headers(cast("HeaderPairs", record.headers)) or _encode_other_headers(record.headers)
-            data = encode_with_headers(key_bytes(record.key), value_bytes(record.value), headers, stamp)
         else:
-            data = encode_record(key_bytes(record.key), value_bytes(record.value), stamp)
+            key, value = record.key, record.value
+            key = key if key is None or type(key) is bytes else key_bytes(key)
+            value = value if type(value) is bytes else value_bytes(value)
+            if record.headers:
+                headers = encode_headers(record.headers) or _encode_other_headers(record.headers)
+                data = encode_with_headers(key, value, headers, stamp)
+            else:
+                data = encode_record(key, value, stamp)
     except AttributeError, TypeError, ValueError:
         check_types(record)
         raise

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cache, lru_cache
-from typing import cast
+from typing import Any, cast
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -98,7 +98,7 @@ def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, 
     return b"".join((before_key, key, before_value, value, rest))
 
 
-def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
+def encode_headers(headers: Any) -> bytes | None:
     """Encode (name, value) pairs as the protobuf header fields of a record.
 
     Return None if they exceed a limit or are not a list or tuple of (str, bytes) pairs. The caller diagnoses the error.
