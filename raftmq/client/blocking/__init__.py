@@ -16,6 +16,7 @@ batches with the thread through its ``mailbox``. A client can be shared between 
 from raftmq.client.blocking.client import BlockingClient, connect
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
 from raftmq.client.blocking.fake_message import FakeMessage
+from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.receipts import DeliveryCallback
 from raftmq.client.blocking.requester import BlockingRequester
@@ -35,5 +36,8 @@ __all__ = [
     "BlockingWorker",
     "DeliveryCallback",
     "FakeMessage",
+    "ProducerOptions",
+    "QueueOptions",
+    "RequestOptions",
     "connect",
 ]

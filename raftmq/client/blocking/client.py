@@ -20,9 +20,7 @@ from raftmq.client.blocking.admin import WaitingParts, eager
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
 from raftmq.client.blocking.facade import waited
 from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
-from raftmq.client.blocking.options import ProducerOptions as _ProducerOptions
-from raftmq.client.blocking.options import QueueOptions as _QueueOptions
-from raftmq.client.blocking.options import RequestOptions as _RequestOptions
+from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.requester import BlockingRequester
 from raftmq.client.blocking.stop import for_event_loop
@@ -94,13 +92,13 @@ class BlockingClient(WithTables):
         self.queues = eager(client.queues, "queues", self._thread)
 
     def producer[V = Value](
-        self, topic: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[_ProducerOptions]
+        self, topic: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[ProducerOptions]
     ) -> BlockingProducer[V]:
         """Create a producer for one topic. See `Client.producer`."""
         return BlockingProducer(self._thread, self._make(lambda: self._inner.producer(topic, value=value, **options)))
 
     def queue[V = bytes | None](
-        self, topic: str, group: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[_QueueOptions]
+        self, topic: str, group: str, *, value: TypeForm[V] = UNTYPED, **options: Unpack[QueueOptions]
     ) -> BlockingWorker[V]:
         """Create a consumer for a work queue. See `Client.queue`."""
         return BlockingWorker(self._thread, self._make(lambda: self._inner.queue(topic, group, value=value, **options)))
@@ -179,7 +177,7 @@ class BlockingClient(WithTables):
         *,
         reply_to: str | None = None,
         reply: TypeForm[R] = UNTYPED,
-        **options: Unpack[_RequestOptions],
+        **options: Unpack[RequestOptions],
     ) -> ConsumedRecord[R]:
         """Send a request, and return the first reply. See `Client.request`."""
         return self._thread.run(self._inner.request(value, reply_to=reply_to, reply=reply, **options))

@@ -13,6 +13,8 @@ from raftmq.client.types import Acks, Headers, Key
 
 
 class ProducerOptions(TypedDict, total=False):
+    """The options of `Client.producer`."""
+
     acks: Acks
     idempotent: bool | None
     compression: Literal["none", "zstd", "lz4"]
@@ -28,6 +30,8 @@ class ProducerOptions(TypedDict, total=False):
 
 
 class QueueOptions(TypedDict, total=False):
+    """The options of `Client.queue`."""
+
     worker: str
     lease_ms: Duration | None
     prefetch: int | None
@@ -39,6 +43,8 @@ class QueueOptions(TypedDict, total=False):
 
 
 class RequestOptions(TypedDict, total=False):
+    """The options of `Requester.request`."""
+
     topic: str
     exchange: str
     routing_key: str

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Unpack
 
 from raftmq.client.blocking.facade import Facade
-from raftmq.client.blocking.options import RequestOptions as _RequestOptions
+from raftmq.client.blocking.options import RequestOptions
 from raftmq.client.publishing.requester import Requester
 from raftmq.client.types import ConsumedRecord, Value
 from raftmq.client.values import UNTYPED
@@ -20,7 +20,7 @@ class BlockingRequester(Facade[Requester]):
     _what = "requester"
 
     def request[R = bytes | None](
-        self, value: Value, *, reply: TypeForm[R] = UNTYPED, **options: Unpack[_RequestOptions]
+        self, value: Value, *, reply: TypeForm[R] = UNTYPED, **options: Unpack[RequestOptions]
     ) -> ConsumedRecord[R]:
         """Send a request, and return the first reply. See `Requester.request`."""
         return self._thread.run(self._inner.request(value, reply=reply, **options))

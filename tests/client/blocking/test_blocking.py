@@ -106,7 +106,7 @@ async def test_blocking_producer_post_returns_at_once_and_calls_the_delivery_cal
             for number in range(2_000):
                 producer.post(b"%d" % number, on_delivery=ends.append)
             producer.post(b"bad", partition=7, on_delivery=ends.append)
-            producer.post("no bytes", on_delivery=ends.append)  # type: ignore[arg-type]
+            producer.post(7, on_delivery=ends.append)  # type: ignore[arg-type]
             producer.post(b"told to nobody")
             loop.call_soon_threadsafe(gate.set)
             producer.flush()
@@ -184,8 +184,8 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_del
         with client.producer("t") as producer:
             with pytest.raises(errors.InvalidArgument, match="message, not int"):
                 producer.post(7)  # type: ignore[arg-type]
-            with pytest.raises(errors.InvalidArgument, match="must be pairs of a name"):
-                producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]
+            with pytest.raises(errors.InvalidArgument, match="pairs of a name"):
+                producer.post(b"", headers={"name": 7})  # type: ignore[arg-type]
             with pytest.raises(errors.MessageTooLarge):
                 producer.post(bytes(2**21))
             with pytest.raises(errors.UnknownPartition):

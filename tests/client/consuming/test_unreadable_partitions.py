@@ -94,8 +94,10 @@ async def test_group_consumer_raises_on_a_corrupt_batch_or_when_no_partition_is_
 
 def test_group_consumer_skips_trimmed_records_by_default() -> None:
     router = cast(Router, None)
-    assert member_of(router, OpenObjects(), ("t",), "g")._fetch_settings.skip_trimmed
-    assert not member_of(router, OpenObjects(), ("t",), "g", on_trimmed="error")._fetch_settings.skip_trimmed
+    assert member_of(router, None, OpenObjects(), ("t",), "g", None)._fetch_settings.skip_trimmed
+    assert not member_of(
+        router, None, OpenObjects(), ("t",), "g", None, on_trimmed="error"
+    )._fetch_settings.skip_trimmed
 
 
 class TrimmedFetcher(Fetcher):
