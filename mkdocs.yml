@@ -21,6 +21,7 @@ nav:
       - docs/build/compaction.md
       - docs/build/clients.md
       - Python guide: docs/build/python.md
+      - docs/build/services.md
       - Go client: clients/go/README.md
       - TypeScript client: clients/typescript/README.md
       - docs/build/grpc.md

@@ -1,7 +1,7 @@
 """Request and reply: prices are asked for in one topic, and told in another, by two headers that belong together.
 
     client ──"quotes": raftmq-reply-to, raftmq-correlation-id──> responder
-           <──────────"replies": raftmq-correlation-id──────────┘
+           <───────"quotes.replies": raftmq-correlation-id──────┘
 
 Run it against a cluster: python examples/request_reply.py 127.0.0.1:9401
 """
@@ -25,16 +25,11 @@ async def respond(client: raftmq.Client, consumer: raftmq.Consumer) -> None:
 async def main(address: str) -> dict[bytes, bytes | None]:
     """Asks for three prices at once; returns the answers."""
     async with raftmq.connect(address) as client:
-        for topic in ("quotes", "replies"):
-            await client.admin.create_topic(topic, partitions=1, exist_ok=True)
-
-        async with (
-            client.consumer("quotes", start="latest") as requests,
-            client.requester("replies") as requester,
-        ):
+        await client.admin.create_topic("quotes", partitions=1, exist_ok=True)
+        async with client.consumer("quotes", start="latest") as requests:
             responder = asyncio.create_task(respond(client, requests))
             names = (b"apple", b"pear", b"plum")
-            replies = await asyncio.gather(*(requester.request(name, topic="quotes") for name in names))
+            replies = await asyncio.gather(*(client.request(name, topic="quotes") for name in names))
             responder.cancel()
         for name, reply in zip(names, replies, strict=True):
             print(f"{name.decode()}: {(reply.value or b'').decode()}")

@@ -9,6 +9,8 @@
                   │                                                                         v
                   └────> MetadataCache (nodes, topics, leaders) <── learns ──────────── Router ──> NodeChannel
 
+``Client.serve`` runs the handlers of workers and group members: see ``handling``.
+
 Each module documents its own guarantees, and docs/build/python.md has an example for every use. The client
 depends on the protocol, the record format and the errors, but not on broker code.
 """

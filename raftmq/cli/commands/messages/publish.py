@@ -199,7 +199,7 @@ async def request(
     """Send a request, and print the first reply to it.
 
     Both are ordinary records. The request has the headers raftmq-reply-to and raftmq-correlation-id. The reply is the
-    record in TOPIC with the same raftmq-correlation-id.
+    record in TOPIC with the same raftmq-correlation-id. For queue workers, the request expires with --timeout.
     """
     if name == reply_to and not by_exchange:
         raise typer.BadParameter(
