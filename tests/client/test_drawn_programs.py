@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -130,6 +131,36 @@ async def member_program(world: World, client: Any) -> bool:
     return True
 
 
+async def member_run_program(world: World, client: Any) -> bool:
+    """Let a member's `run` make some calls, and end it by a stop, a cancellation or closing the member."""
+    is_blocking = isinstance(client, raftmq.blocking.BlockingClient)
+    stop = threading.Event() if is_blocking else asyncio.Event()
+    left = iter(range(world.rng.randrange(10)))
+    member = client.consumer("orders", group="billing", commit_interval_ms=world.rng.choice([1, 1_000]))
+
+    async def handle(record: Any) -> None:
+        world.disturb()
+        if next(left, None) is None:
+            (stop.set if world.chance(0.5) else member.close if is_blocking else running.cancel)()
+        for _ in range(0 if is_blocking else world.rng.randrange(3)):
+            await asyncio.sleep(0)
+        await world.bill(producer.send if world.chance(0.3) else producer.enqueue, record.value)
+        world.finished.add(record.value)
+
+    def handle_on_thread(record: Any) -> None:
+        with suppress(StopIteration):
+            handle(record).send(None)
+
+    async with block(client.producer("bills")) as producer, block(member):
+        if is_blocking:
+            member.run(handle_on_thread, stop=stop)
+        else:
+            running = asyncio.create_task(member.run(handle, stop=stop))
+            await asyncio.wait({running})
+            assert running.cancelled() or running.result() is None
+    return True
+
+
 async def transaction_program(world: World, client: Any) -> bool:
     rng = world.rng
     options = {"commit": rng.choice(["after", "manual"]), "commit_interval_ms": rng.choice([1, 1_000])}
@@ -213,13 +244,15 @@ async def run_worker(world: World, worker: Any, handle: Any, messages: int) -> N
         raise failures[0]
 
 
+@pytest.mark.parametrize("program", [member_program, pytest.param(member_run_program, marks=pytest.mark.extended)])
 async def test_member_commits_only_finished_orders_whose_bills_are_stored(
-    cluster: Cluster, client: Client, seed: int, kind: str
+    cluster: Cluster, client: Client, seed: int, kind: str, program: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("raftmq.client.consuming.record_loop.BACKOFF_FIRST_S", 0.001)
     world = World(cluster, seed, batches=20)
     committed = set()
     while len(committed) < ORDERS:
-        await world.run(kind, member_program)
+        await world.run(kind, program)
         committed = set(await world.committed_orders(client))
         assert committed <= world.finished
         assert committed <= set(world.bills.values())
