@@ -9,6 +9,7 @@ import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from math import inf
 
 import grpc
 import pytest
@@ -195,6 +196,29 @@ async def test_cancelled_run_leaves_its_record_to_the_next_run(client):
         await asyncio.wait({running})
         await member.run(handle, until="empty")
     assert seen == [0, 1, 1, 2]
+
+
+async def test_thread_of_a_cancelled_run_takes_no_record_of_the_next_run(client):
+    abandoned, current = [], []
+    may_return = threading.Event()
+
+    def hang(record):
+        abandoned.append((record.offset, threading.current_thread()))
+        may_return.wait()
+
+    async def handle(record):
+        current.append(record.offset)
+        member._may_take_until = inf  # the turn does not end, however slow the machine is
+        may_return.set()
+        await asyncio.to_thread(abandoned[0][1].join)
+
+    async with client.consumer("orders", group="g") as member:
+        running = asyncio.create_task(member.run(hang))
+        await until(lambda: abandoned)
+        running.cancel()
+        await asyncio.wait({running})
+        await member.run(handle, until="empty")
+    assert (len(abandoned), current) == (1, [0, 1, 2])
 
 
 @both_clients

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from contextvars import copy_context
+from threading import Lock
 from typing import Any, NamedTuple, Protocol
 
 from raftmq.client.callbacks import is_async
@@ -64,6 +65,9 @@ class RecordLoop:
         self._failures: dict[Partition, _Failure] = {}
         self._dead_letters: set[tuple[Partition, int]] = set()
         """Those that the member may return again, because an aborted transaction rewinds it."""
+        self._has_ended = False
+        """Whether `run` has given up on its thread, which must not take the records of the member's next reader."""
+        self._take_lock = Lock()
 
     async def run(self) -> None:
         stopping = asyncio.create_task(self._stop.wait())
@@ -73,6 +77,8 @@ class RecordLoop:
                     await self._handle_turn(thread)
                     self._member._finish_record()
         except BaseException:
+            with self._take_lock:
+                self._has_ended = True
             self._member._put_back_record()
             raise
         finally:
@@ -102,11 +108,15 @@ class RecordLoop:
 
     def _handle_on_thread(self) -> Awaitable[object] | None:
         """Handle records until the turn ends, or the handler returns something that the event loop must await."""
-        while self._take():
+        while self._take_on_thread():
             result: Awaitable[object] | None = self._context.copy().run(self._handle, self._record)
             if result is not None and is_work_left(result):
                 return result
         return None
+
+    def _take_on_thread(self) -> bool:
+        with self._take_lock:
+            return not self._has_ended and self._take()
 
     def _take(self) -> bool:
         while not self._stop.is_set() and (record := self._member._take_record()) is not None:
