@@ -174,6 +174,19 @@ async def test_member_copies_dead_letters_as_they_are_stored(cluster, client, in
     assert (await client.groups.committed("g"))["typed", 0].offset == 3
 
 
+@pytest.mark.parametrize("options", [{}, {"value": int}, {"value": Order}])
+async def test_member_keeps_a_dead_letter_that_its_topic_has_removed_meanwhile(cluster, client, options):
+    (failed,) = cluster.create("failed")
+
+    async def handle(_record):
+        cluster.topics["orders"][0].trim(3)
+        raise DeadLetter("fraud")
+
+    async with client.consumer("orders", group="g", **options) as member:
+        await member.run(handle, dead_letter_topic="failed", until="empty")
+    assert failed.values() == [b"0", b"1", b"2"]
+
+
 async def test_member_without_a_dead_letter_topic_stops_at_the_record_however_often_it_runs(client):
     async with client.consumer("orders", group="g", value=Order) as member:
         for _ in range(2):

@@ -425,7 +425,7 @@ class GroupConsumer[V = bytes | None](GroupMember):
     async def _dead_letter_sender(self, topic: str) -> SendDeadLetter:
         assert self._sender is not None
         await self._router.metadata.topic(topic)
-        return partial(send_dead_letter, self._router, self._sender, topic, self.group)
+        return partial(send_dead_letter, self._router, self._sender, self._fetch_settings.codec, topic, self.group)
 
     def _wrap_handler(self, handle: Handle) -> Handle:
         """Return the function that `run` calls for each record. A traced consumer wraps `handle` in a span."""
