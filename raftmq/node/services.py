@@ -82,7 +82,7 @@ def register_services(
     queue_groups = QueueGroupMethods(view)
     entries: list[MethodHandler | StreamHandler] = [
         *BrokerService(view, facts, clock, dispatcher).entries(),
-        *AdminService(view, dispatcher).entries(),
+        *AdminService(view, dispatcher, clock).entries(),
         *VirtualHostMethods(view, dispatcher).entries(),
         *ClusterService(view, store, nodes, health, security).entries(),
         *OperationService(view, operations, recovery, repairer).entries(),

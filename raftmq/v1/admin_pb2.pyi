@@ -723,19 +723,27 @@ class DescribeTopicResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
+    FORMER_PARTITION_COUNTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def topic(self) -> _broker_pb2.TopicInfo: ...
+    @_builtins.property
+    def former_partition_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The partition counts that the topic had earlier in its `message_id_window`, latest first. A
+        record with one of `ProduceRequest.record_ids` may be in the partition that such a count gave it.
+        """
+
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         topic: _broker_pb2.TopicInfo | None = ...,
+        former_partition_counts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "topic", b"topic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_partition_counts", b"former_partition_counts", "header", b"header", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1276,11 +1276,14 @@ func (x *DescribeTopicRequest) GetTouch() bool {
 }
 
 type DescribeTopicResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Header        *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	Topic         *TopicInfo             `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Topic  *TopicInfo             `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The partition counts that the topic had earlier in its `message_id_window`, latest first. A
+	// record with one of `ProduceRequest.record_ids` may be in the partition that such a count gave it.
+	FormerPartitionCounts []uint32 `protobuf:"varint,3,rep,packed,name=former_partition_counts,json=formerPartitionCounts,proto3" json:"former_partition_counts,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *DescribeTopicResponse) Reset() {
@@ -1323,6 +1326,13 @@ func (x *DescribeTopicResponse) GetHeader() *ResponseHeader {
 func (x *DescribeTopicResponse) GetTopic() *TopicInfo {
 	if x != nil {
 		return x.Topic
+	}
+	return nil
+}
+
+func (x *DescribeTopicResponse) GetFormerPartitionCounts() []uint32 {
+	if x != nil {
+		return x.FormerPartitionCounts
 	}
 	return nil
 }
@@ -2772,10 +2782,11 @@ const file_raftmq_v1_admin_proto_rawDesc = "" +
 	"\x06topics\x18\x02 \x03(\v2\x14.raftmq.v1.TopicInfoR\x06topics\"@\n" +
 	"\x14DescribeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05touch\x18\x02 \x01(\bR\x05touch\"v\n" +
+	"\x05touch\x18\x02 \x01(\bR\x05touch\"\xae\x01\n" +
 	"\x15DescribeTopicResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12*\n" +
-	"\x05topic\x18\x02 \x01(\v2\x14.raftmq.v1.TopicInfoR\x05topic\"\xce\x01\n" +
+	"\x05topic\x18\x02 \x01(\v2\x14.raftmq.v1.TopicInfoR\x05topic\x126\n" +
+	"\x17former_partition_counts\x18\x03 \x03(\rR\x15formerPartitionCounts\"\xce\x01\n" +
 	"\x14DeleteRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n" +
 	"\tpartition\x18\x02 \x01(\rH\x00R\tpartition\x88\x01\x01\x12(\n" +

@@ -8,34 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from functools import partial
-from typing import NamedTuple
 
 from raftmq.client.net.protobuf_conversion import select_partition_numbers
 from raftmq.client.net.router import ClusterClock, Router
 from raftmq.client.producing.accumulator import BATCH_HEADER_BYTES
-from raftmq.client.producing.producer import CONFIRM_MS
 from raftmq.client.producing.record_encoding import RECORD_BYTES, record_to_proto
+from raftmq.client.publishing.id_partitions import IdentifiedRecord, choose_partitions, describe_current_topic
 from raftmq.client.publishing.retrier import IdempotentRetrier
-from raftmq.client.types import MESSAGE_ID, Acks, NewRecord, TopicDescription
+from raftmq.client.types import MESSAGE_ID, Acks, NewRecord
 from raftmq.client.values import header_pairs
-from raftmq.core.records.batch import check_message_id, partition_for_key
+from raftmq.core.records.batch import check_message_id
 from raftmq.errors import InvalidArgument, MessageTooLarge, Outcome, QueueFull, RaftmqError, with_outcome
 from raftmq.v1 import broker_pb2, types_pb2
 
 RECORDS_MAX = 1_000
 """The broker's limit on the ids in one request."""
-
-
-class IdentifiedRecord(NamedTuple):
-    id: str
-    record: types_pb2.Record
-
-    def partition_in(self, topic: TopicDescription, keyless: int | None = None) -> int:
-        """Return the partition of the key, or else `keyless`, or else one that depends only on the id."""
-        if self.record.HasField("key"):
-            return partition_for_key(self.record.key, len(topic.partitions))
-        return partition_for_key(self.id.encode(), len(topic.partitions)) if keyless is None else keyless
 
 
 def identify(record: NewRecord, clock: ClusterClock) -> IdentifiedRecord:
@@ -59,16 +46,6 @@ def produce_request(
     )
 
 
-async def describe_current_topic(router: Router, retrier: IdempotentRetrier, name: str) -> TopicDescription:
-    """Return a topic's description with its present number of partitions, on which every sender must agree."""
-    if name in router.metadata.image.topics:
-        await router.refresh_if_topic_changed(name, min(CONFIRM_MS, retrier.left_ms))
-    try:
-        return await retrier.run_with_retries(partial(router.metadata.topic, name))
-    except RaftmqError as error:
-        raise with_outcome(error, Outcome.NOT_APPLIED) from None
-
-
 async def append_with_ids(
     router: Router,
     retrier: IdempotentRetrier,
@@ -83,10 +60,11 @@ async def append_with_ids(
     topic = await describe_current_topic(router, retrier, name)
     if keyless_partition is not None:
         select_partition_numbers(topic, [keyless_partition])
+    identified = [identify(record, router.metadata.clock) for record in records]
+    partitions = await choose_partitions(router, retrier, topic, identified, keyless_partition)
     by_partition: dict[int, list[IdentifiedRecord]] = {}
-    for record in records:
-        identified = identify(record, router.metadata.clock)
-        by_partition.setdefault(identified.partition_in(topic, keyless_partition), []).append(identified)
+    for partition, record in zip(partitions, identified, strict=True):
+        by_partition.setdefault(partition, []).append(record)
     receipts: list[types_pb2.Receipt] = []
 
     async def append(partition: int, batch: Sequence[IdentifiedRecord]) -> None:

@@ -29,8 +29,10 @@ from raftmq.client.handling.sender import Sender, new_message_id
 from raftmq.client.net.event_loop import LoopAffinity
 from raftmq.client.net.protobuf_conversion import in_range
 from raftmq.client.net.router import Router
+from raftmq.client.publishing.finished_requests import find_out_if_finished
 from raftmq.client.publishing.grouping import GroupingSender
-from raftmq.client.publishing.record_ids import describe_current_topic, identify, produce_request
+from raftmq.client.publishing.id_partitions import choose_partitions, describe_current_topic
+from raftmq.client.publishing.record_ids import identify, produce_request
 from raftmq.client.publishing.reply_reader import Inbox, ReplyReader
 from raftmq.client.publishing.retrier import IdempotentRetrier
 from raftmq.client.times import EPOCH, Duration, to_ms
@@ -251,9 +253,10 @@ class Requester:
         retrier: IdempotentRetrier,
     ) -> ConsumedRecord:
         """Return the reply to a request with an id, and append the request only if no earlier one can be handled."""
-        identified = identify(record, self._router.metadata.clock)
-        partition = identified.partition_in(await describe_current_topic(self._router, retrier, topic))
         record_id = first_id = f"request {correlation_id}"
+        identified = identify(record, self._router.metadata.clock)._replace(id=first_id)
+        described = await describe_current_topic(self._router, retrier, topic)
+        [partition] = await choose_partitions(self._router, retrier, described, [identified])
         while True:
             with trace_send(topic, [record], message_id=record.id):
                 [receipt] = await retrier.produce(

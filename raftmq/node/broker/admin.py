@@ -17,6 +17,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, Offset
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic, is_sqs_fifo
 from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.node.broker.deduplication import former_partition_counts
 from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import (
@@ -34,6 +35,7 @@ from raftmq.node.broker.dispatch.request_validation import (
 )
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import settings_from_proto
+from raftmq.node.io_interfaces import Clock
 from raftmq.node.net.interceptor import to_client_error
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, queue_pb2
@@ -45,9 +47,10 @@ SIDE_BY_SIDE = 64
 
 
 class AdminService:
-    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher, clock: Clock) -> None:
         self._view = view
         self._dispatcher = dispatcher
+        self._clock = clock
 
     def entries(self) -> list[MethodHandler]:
         create = controller_handler(rpc_methods.CREATE_TOPIC, self.create_topic, _timeout_ms, name="topic")
@@ -218,8 +221,12 @@ class AdminService:
     ) -> admin_pb2.DescribeTopicResponse:
         if request.touch:
             await self._reset_idle_timer(request.name, context)
-        topic = self._view.topic_info(self._view.topic(request.name, "name"))
-        return admin_pb2.DescribeTopicResponse(header=self._view.controller_header(), topic=topic)
+        topic = self._view.topic(request.name, "name")
+        return admin_pb2.DescribeTopicResponse(
+            header=self._view.controller_header(),
+            topic=self._view.topic_info(topic),
+            former_partition_counts=former_partition_counts(topic, self._clock.wall_ms()),
+        )
 
     def _route_delete_records(self, request: admin_pb2.DeleteRecordsRequest) -> LeaderTarget:
         topic = self._view.topic(request.topic)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import chain
 
 import pytest
 
 from raftmq import NewRecord, Outcome, QueueSettings, errors
+from raftmq.common import rpc_methods
+from raftmq.core.records.batch import partition_for_key
 from tests.support.client.cluster import Fault
 from tests.support.client.either_client import block, done, following, on_client
 from tests.support.errors import field
@@ -69,6 +72,28 @@ async def test_lost_response_and_concurrent_relays_add_no_duplicate(cluster, cli
     await client.send_once("t", rows(range(2)))
     await asyncio.gather(*(client.send_once("t", rows(range(end))) for end in range(3, 9)))
     assert list(map(int, partition.values())) == list(range(8))
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+async def test_repeat_adds_no_duplicate_after_partitions_were_added(cluster, client, has_keys):
+    cluster.create("t", partitions=2)
+    records = [NewRecord(f"{number}", f"{number}" if has_keys else None, id=f"{number}") for number in range(30)]
+    for partitions, end in ((3, 10), (7, 20)):
+        await client.send_once("t", records[:end])
+        cluster.alter("t", partitions=partitions)
+    receipts = await client.send_once("t", records)
+    assert sum(receipt.count for receipt in receipts) == 10
+    stored = [list(map(int, partition.values())) for partition in cluster.topics["t"]]
+    assert sorted(chain(*stored)) == list(range(30))
+    assert all(number in stored[partition_for_key(b"%d" % number, 7)] for number in range(20, 30))
+
+
+async def test_former_partitions_are_not_asked_once_they_have_forgotten_the_ids(cluster, client):
+    await client.admin.create_topic("t", partitions=1, message_id_window_ms=1_000)
+    cluster.alter("t", partitions=4)
+    cluster.pass_time(2)
+    await client.send_once("t", rows(range(20), key=None))
+    assert all(request.record_ids for request in cluster.requests(rpc_methods.PRODUCE))
 
 
 async def test_id_replaces_one_that_was_copied_with_the_headers(cluster, client):

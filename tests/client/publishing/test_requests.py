@@ -139,6 +139,14 @@ async def test_repeats_from_other_processes_get_the_first_reply(cluster, client,
     assert handled == ["a"]
 
 
+async def test_repeats_get_the_first_reply_after_partitions_were_added(cluster, client, double, handled):
+    async with responding(client, double):
+        for partitions, cents in ((8, 1), (9, 5), (10, 7)):
+            assert [await ask(client, id, cents) for id in "abcd"] == [2] * 4
+            cluster.alter("charges", partitions=partitions)
+    assert handled == list("abcd")
+
+
 async def test_repeat_joins_a_handler_that_runs_past_the_deadline(cluster, client, charges, double, monkeypatch):
     begun = []
     may_finish = asyncio.Event()
