@@ -63,7 +63,8 @@ class BeginTransactionRequest(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The transactional id: 1 to 249 printable characters or spaces, without '*'. It identifies one
-    process and its successors.
+    process and its successors. An unused id is forgotten after a week. An id that no successor will
+    use should begin with "raftmq:", because it is then forgotten after its `timeout` and an hour.
     """
     producer_id: _builtins.int
     """Fail with FENCED_PRODUCER unless the id still has this producer, for a client that resumes

@@ -90,7 +90,8 @@ func (TransactionState) EnumDescriptor() ([]byte, []int) {
 type BeginTransactionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The transactional id: 1 to 249 printable characters or spaces, without '*'. It identifies one
-	// process and its successors.
+	// process and its successors. An unused id is forgotten after a week. An id that no successor will
+	// use should begin with "raftmq:", because it is then forgotten after its `timeout` and an hour.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// A transaction that is open for this long is aborted. The default is 60 s. It ranges from 1 s to
 	// the cluster's `timeouts.transaction_timeout_max_ms`.

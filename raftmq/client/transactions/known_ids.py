@@ -7,6 +7,7 @@ from itertools import count
 
 from raftmq.client.net.router import Router
 from raftmq.client.transactions.manager import TransactionManager
+from raftmq.core.records.batch import generated_id
 
 IDS_MAX = 1_000
 """Beyond this many, the ids that were used least recently are forgotten. Their next use begins like a new process's."""
@@ -27,7 +28,7 @@ class KnownIds:
 
     def free_manager(self) -> TransactionManager:
         """Return the manager of one of this client's own ids that no transaction uses or waits for."""
-        self._pool_prefix = self._pool_prefix or f"python-{self._router.policy.rng.getrandbits(96):024x}"
+        self._pool_prefix = self._pool_prefix or generated_id(f"{self._router.policy.rng.getrandbits(96):024x}")
         managers = (self.manager(f"{self._pool_prefix}-{number}") for number in count())
         return next(manager for manager in managers if manager.is_as_good_as_new)
 

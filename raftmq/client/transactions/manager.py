@@ -19,6 +19,7 @@ from raftmq.client.transactions.producer import TracedTransactionProducer, Trans
 from raftmq.client.types import Acks, Compression
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
+from raftmq.core.records.batch import GENERATED_ID_PREFIX
 from raftmq.errors import (
     FencedProducer,
     Outcome,
@@ -41,6 +42,8 @@ ABORT_MS = 5_000
 """How long a failed block tries to abort its transaction. After that, the transaction's timeout aborts it."""
 IDLE_S = 24 * 3_600
 """Nodes forget ids that are unused for a week. An id that has been idle this long is checked before it is reused."""
+GENERATED_IDLE_S = 1_800
+"""The same for an id that the client has chosen, which nodes forget an hour after its timeout."""
 RETRY_MS = 2
 """The first retry delay. It is short, because the usual cause is that the previous transaction's marker is in
 flight."""
@@ -109,6 +112,11 @@ class TransactionManager:
         """Whether a new manager would be as good. A fenced one would take the id back from its new owner."""
         return not self._users and self._loss is None
 
+    @property
+    def _may_be_forgotten(self) -> bool:
+        idle_s = GENERATED_IDLE_S if self.name.startswith(GENERATED_ID_PREFIX) else IDLE_S
+        return self._transaction is not None and asyncio.get_running_loop().time() > self._used_at + idle_s
+
     # -- for who sends -----------------------------------------------------------------------------------------------
 
     async def next_identity(self, _stale: ProducerIdAndEpoch | None, *, timeout_ms: int) -> ProducerIdAndEpoch:
@@ -170,9 +178,7 @@ class TransactionManager:
         try:
             self.raise_if_fenced()
             await self._on_begin(self)
-            if self._is_outcome_in_doubt or (
-                self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S
-            ):
+            if self._is_outcome_in_doubt or self._may_be_forgotten:
                 await self._resolve_in_doubt(settings.retry_timeout_ms)
             if self._settings != settings:
                 await self._drop_producers()

@@ -26,6 +26,7 @@ from raftmq.common.auth.producer_id_ownership import NUMBER_BITS
 from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, ProducerId, Tick
 from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.records.batch import GENERATED_ID_PREFIX
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.commands import Change
 from raftmq.core.transactions.state_machine import TransactionsMachine
@@ -43,6 +44,8 @@ INTERVAL_S = 0.2
 """The interval between checks of open transactions, while there are any."""
 FORGOTTEN_MS = 7 * 24 * 3_600_000
 """An unused transactional id is forgotten after this much log time."""
+GENERATED_FORGOTTEN_MS = 3_600_000
+"""An id that a client library has generated has no successor, so it is forgotten after its timeout and this time."""
 FORGET_LOOK_MS = 60_000
 
 NewId = Callable[[], Awaitable[ProducerId]]
@@ -370,11 +373,12 @@ class TransactionCoordinator:
                 due.append((name, self.abort(raft_group, name, COMMAND_TIMEOUT_MS)))
         if machine.transactions and self._clock.tick() >= self._next_id_expiry_check.get(raft_group, Tick(0)):
             self._next_id_expiry_check[raft_group] = Tick(self._clock.tick() + FORGET_LOOK_MS)
-            before = self.log_tick(raft_group) - FORGOTTEN_MS
+            log_tick = self.log_tick(raft_group)
             due += [
                 (name, self._replicate_change(raft_group, name, commands.ExpireId(before), COMMAND_TIMEOUT_MS))
                 for name, transaction in machine.transactions.items()
-                if transaction.used_tick <= before and name not in machine.unsettled
+                if transaction.used_tick <= (before := log_tick - _kept_ms(name, transaction))
+                and name not in machine.unsettled
             ]
         return due
 
@@ -386,6 +390,11 @@ class TransactionCoordinator:
                 _log.info(
                     "a transaction waits for its coordinator", group=raft_group, transaction=name, reason=answer.reason
                 )
+
+
+def _kept_ms(name: str, transaction: Transaction) -> int:
+    """Return how long an unused id is kept. The coordinator hears of a transaction only with its first record."""
+    return transaction.timeout_ms + GENERATED_FORGOTTEN_MS if name.startswith(GENERATED_ID_PREFIX) else FORGOTTEN_MS
 
 
 def _has_participants(

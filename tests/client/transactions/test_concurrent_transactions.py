@@ -8,9 +8,11 @@ import threading
 import pytest
 
 from raftmq import NewRecord, QueueSettings, errors
+from raftmq.node.coordinator import transactions as coordinator
 from tests.support.client.blocking import program
 
 pytestmark = pytest.mark.extended
+HOUR_MS = 3_600_000
 VALUES = [b"%02d" % number for number in range(20)]
 
 
@@ -74,3 +76,24 @@ async def test_transaction_gives_up_waiting_for_its_id_and_leaves_it_usable(clie
             await waiting
     async with client.transaction("a"):
         pass
+
+
+async def test_cluster_soon_forgets_the_ids_that_a_client_has_chosen(cluster, client, bills, monkeypatch):
+    """Otherwise a crash loop would use up the cluster's transactional ids."""
+    monkeypatch.setattr(coordinator, "FORGET_LOOK_MS", 0)
+    for name in (None, "billing"):
+        async with client.transaction(name, timeout_ms=HOUR_MS) as transaction:
+            await transaction.send("bills", "a")
+
+    async def known_after(unused_ms):
+        monkeypatch.setattr(coordinator, "GENERATED_FORGOTTEN_MS", coordinator.GENERATED_FORGOTTEN_MS - unused_ms)
+        cluster.pass_time(1)
+        return [one.id for one in await client.transactions.list()]
+
+    assert len(await known_after(HOUR_MS)) == 2  # its transaction may still be about to send
+    assert await known_after(HOUR_MS) == ["billing"]
+    monkeypatch.undo()
+    monkeypatch.setattr("raftmq.client.transactions.manager.GENERATED_IDLE_S", -1)
+    async with client.transaction(timeout_ms=HOUR_MS) as transaction:
+        await transaction.send("bills", "b")
+    assert bills.values() == [b"a", b"a", b"b"]

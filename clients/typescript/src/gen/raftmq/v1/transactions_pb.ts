@@ -22,7 +22,8 @@ export const file_raftmq_v1_transactions: GenFile = /*@__PURE__*/
 export type BeginTransactionRequest = Message<"raftmq.v1.BeginTransactionRequest"> & {
   /**
    * The transactional id: 1 to 249 printable characters or spaces, without '*'. It identifies one
-   * process and its successors.
+   * process and its successors. An unused id is forgotten after a week. An id that no successor will
+   * use should begin with "raftmq:", because it is then forgotten after its `timeout` and an hour.
    *
    * @generated from field: string id = 1;
    */
