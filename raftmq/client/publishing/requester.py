@@ -8,7 +8,7 @@ often it is sent, so only one record for it may be in the queue, and the next on
              └── with the expired record's offset added to the id <──── "expired" for that record
 
 The broker would drop an expired record without a trace. So this record has no expiry time, and the responder's worker
-checks its deadline instead.
+checks its deadline instead. For the same reason, a repeat also asks the queue whether it still has the record.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ CLOCK_SKEW_MS_MAX = 60_000
 
 
 class RequestFailed(PreconditionFailed):
-    """The responder has dead-lettered the request. The message has its reason. Only clients raise this error."""
+    """The request is a dead letter, or has left its queue without a reply. Only clients raise this error."""
 
     default_outcome = Outcome.UNKNOWN
 
@@ -80,6 +80,8 @@ class _Answers:
     def __init__(self, inbox: Inbox) -> None:
         self.last_error = ""
         """Why the responder's last attempt has failed, if one has."""
+        self.failure_at_timeout = ""
+        """Why repeating the request is useless if no reply arrives, or empty if it is not."""
         self._inbox = inbox
         self._expired_offsets: set[bytes] = set()
 
@@ -152,9 +154,10 @@ class Requester:
           one has expired. It needs a `topic`, and the same `key` and reply topic. The responder sees the id.
         - reply: the type to parse the reply's value as. See `Client.topic_consumer`.
 
-        Raises RequestFailed once the responder dead-letters the request. Raises DeadlineExceeded (outcome UNKNOWN) if
-        no reply arrives, with the responder's last error if its handler has failed. Raises Unroutable if an exchange
-        routes to no topic, and any error from sending or reading.
+        Raises RequestFailed, with the reason, once the responder dead-letters the request or a repeat finds that its
+        queue will not deliver it again. Raises DeadlineExceeded (outcome UNKNOWN) if no reply arrives, with the
+        responder's last error if its handler has failed. Raises Unroutable if an exchange routes to no topic, and any
+        error from sending or reading.
         """
         if bool(topic) == bool(exchange):
             raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
@@ -183,6 +186,8 @@ class Requester:
                         await self._send(topic, exchange, routing_key, expiring, retrier)
                         found = await answers.reply()
         except TimeoutError:
+            if answers is not None and answers.failure_at_timeout:
+                raise RequestFailed(answers.failure_at_timeout) from None
             text = f"no reply in topic {reader.topic} within {timeout_ms} ms"
             if answers is not None and answers.last_error:
                 text += f"; the responder's last attempt failed with {answers.last_error}"
@@ -263,13 +268,20 @@ class Requester:
                     produce_request(topic, partition, [identified._replace(id=record_id)])
                 )
             [place] = receipt.places
-            if place.duplicate and record_id == first_id:
+            if place.duplicate and not answers.has_expired(place.offset):
+                # The queue is asked first, because a worker stores its reply or status before it finishes a request.
+                finished = await find_out_if_finished(self._router, retrier, topic, partition, place.offset)
                 since = EPOCH + timedelta(milliseconds=place.append_time_ms - CLOCK_SKEW_MS_MAX)
                 async with aclosing(reader.stored_records(correlation_id.encode(), since)) as stored:
                     async for earlier in stored:
                         if answers.reply_in(earlier) is not None:
                             return earlier
+                if finished is not None and not answers.has_expired(place.offset):
+                    if finished.is_dead_letter:
+                        raise RequestFailed(finished.reason)
+                    answers.failure_at_timeout = finished.reason
             while not answers.has_expired(place.offset):
                 if (found := await answers.next_reply()) is not None:
                     return found
+            answers.failure_at_timeout = ""
             record_id = f"{first_id} after {place.offset}"

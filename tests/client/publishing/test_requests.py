@@ -13,6 +13,7 @@ import raftmq
 from raftmq import DeadLetter, NewRecord, QueueSettings, RequestFailed, errors
 from raftmq.client.handling.requests import DEADLINE, header
 from raftmq.client.publishing import requester
+from raftmq.common import rpc_methods
 from raftmq.core.records.batch import decode_records
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Fault
@@ -215,6 +216,37 @@ async def test_dead_letter_reaches_the_caller_and_its_repeats(client, handled, e
         with pytest.raises(RequestFailed, match="not a valid Charge"):
             await client.request("junk", topic="charges", timeout_ms=HOUR)
     assert len(handled) == calls
+
+
+async def test_repeat_learns_that_the_broker_has_dead_lettered_its_request(cluster, client, charges):
+    await client.queues.alter_group("charges", "bank", attempts_max=1)
+    await abandon_request(client, charges, "a")
+    cluster.call(rpc_methods.RECEIVE, topic="charges", group="bank", partition=0, lease={"seconds": 1})
+    cluster.pass_time(3)
+    with pytest.raises(RequestFailed, match="LEASE_EXPIRED"):
+        await ask(client, "a", timeout_ms=timedelta(minutes=2))
+
+
+@pytest.mark.parametrize("is_answered_late", [False, True])
+async def test_repeat_of_a_request_that_has_left_its_queue_fails_unless_a_reply_follows(
+    client, charges, clock, monkeypatch, is_answered_late
+):
+    await abandon_request(client, charges, "a")
+    await client.queues.purge("charges", "bank")
+    waits = []
+    next_reply = requester._Answers.next_reply
+    monkeypatch.setattr(requester._Answers, "next_reply", lambda answers: waits.append(1) or next_reply(answers))
+    repeat = asyncio.create_task(ask(client, "a"))
+    await until(lambda: waits)
+    if is_answered_late:
+        async with client.consumer("charges", start=0) as consumer:
+            await client.reply(await anext(consumer), Charge(2))
+        assert await repeat == 2
+    else:
+        clock.advance(3_600)
+        with pytest.raises(RequestFailed, match="left the queue bank"):
+            await repeat
+    assert charges.end == 1
 
 
 async def test_timeout_names_the_error_of_a_responder_that_is_still_retrying(client, clock, monkeypatch):
