@@ -145,6 +145,15 @@ def run_pytest(source: str, folder: Path, **variables: str) -> None:
     assert done.returncode == 0
 
 
+def toxiproxy_variable(with_proxies: bool) -> dict[str, str]:
+    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
+
+    server = find_toxiproxy_binary() if with_proxies else SWITCHED_OFF
+    if server is None:
+        pytest.skip("there is no toxiproxy-server")
+    return {BINARY_VARIABLE: str(server)}
+
+
 def test_unused_pytest_plugin_imports_neither_the_client_nor_the_server(tmp_path: Path) -> None:
     run_pytest(UNUSED, tmp_path)
 
@@ -153,23 +162,15 @@ def test_unused_pytest_plugin_imports_neither_the_client_nor_the_server(tmp_path
 @pytest.mark.integration
 @pytest.mark.parametrize("with_proxies", [True, False])
 def test_pytest_cluster_fixture_can_kill_pause_partition_and_heal(tmp_path: Path, with_proxies: bool) -> None:
-    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
-
-    server = find_toxiproxy_binary() if with_proxies else SWITCHED_OFF
-    if server is None:
-        pytest.skip("there is no toxiproxy-server")
-    run_pytest(USED, tmp_path, **{BINARY_VARIABLE: str(server)})
+    run_pytest(USED, tmp_path, **toxiproxy_variable(with_proxies))
 
 
 @pytest.mark.integration
-def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path) -> None:
-    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, find_toxiproxy_binary
-
-    run_pytest(SHARED, tmp_path, **{BINARY_VARIABLE: str(find_toxiproxy_binary() or SWITCHED_OFF)})
+@pytest.mark.parametrize("with_proxies", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path, with_proxies: bool) -> None:
+    run_pytest(SHARED, tmp_path, **toxiproxy_variable(with_proxies))
 
 
 @pytest.mark.integration
 def test_pytest_cluster_fixture_reuses_nodes_but_nothing_that_a_test_has_made(tmp_path: Path) -> None:
-    from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF
-
-    run_pytest(ISOLATED, tmp_path, **{BINARY_VARIABLE: SWITCHED_OFF})
+    run_pytest(ISOLATED, tmp_path, **toxiproxy_variable(with_proxies=False))

@@ -22,6 +22,7 @@ from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_schema import Cut, FaultPlan, Kill, Pause
 from raftmq.testing.chaos.fault_targets import Capabilities, NotAsPlanned, RunContext
 from raftmq.testing.chaos.faults.base import Fault, InNodeFault
+from raftmq.testing.chaos.faults.peer_messages import SilenceFault
 from raftmq.testing.chaos.live_view import ProgressView
 from raftmq.testing.chaos.topology import ProcessesFactory
 from raftmq.testing.chaos.verdict import HISTORY_FILE
@@ -166,7 +167,10 @@ class ScriptedCluster:
     async def _heal(self) -> None:
         healed = self._active_faults[::-1]
         while self._active_faults:
-            await self._active_faults.pop().heal()
+            fault = self._active_faults.pop()
+            if isinstance(fault, SilenceFault):
+                await fault.wait_for_proof(START_SECONDS)
+            await fault.heal()
         await self._run_context.processes.wait_ready(timeout=START_SECONDS)
         for fault in healed:
             if isinstance(fault, InNodeFault) and not fault.proof.fired:

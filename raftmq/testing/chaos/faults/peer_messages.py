@@ -7,6 +7,9 @@ toxiproxy-server. The proof is the counters of the layer in the nodes.
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Cut, Disturb, Messages, Timed
 from raftmq.testing.chaos.fault_targets import Capabilities
@@ -14,6 +17,7 @@ from raftmq.testing.chaos.faults import network
 from raftmq.testing.chaos.faults.base import InNodeFault, format_nodes
 from raftmq.testing.chaos.node_faults import FaultCounterCell, Order
 
+PROOF_POLL_S = 0.02
 NOT_BY_MESSAGES = "this fault needs Toxiproxy: {why_no_proxies}"
 
 
@@ -82,6 +86,17 @@ class SilenceFault(_CountedMessageFault[Cut]):
 
     async def heal(self) -> None:
         self._set_links_cut(False)
+        self._update_proof()
+
+    async def wait_for_proof(self, timeout_s: float) -> None:
+        """Wait until each side has missed a message, which on an idle cluster takes until the next heartbeat."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not self.proof.fired:
+                    await asyncio.sleep(PROOF_POLL_S)
+                    self._update_proof()
+
+    def _update_proof(self) -> None:
         more = self._count_increases(self._counted, self._before)
         counts = {str(node): more[str(node)] for node in sorted({listener for _, listener in self._pairs})}
         self.proof.evidence[self._counted.name.lower()] = counts
