@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
 WITHOUT = {operation: f"no-{operation}" for operation in OPERATIONS}
 """For each operation a user who may do everything else."""
-USERS = ("outsider", "everything", "billing", "other", "joining", "grouping", *WITHOUT.values())
+USERS = ("outsider", "everything", "billing", "other", "joining", "grouping", "caller", "bank", *WITHOUT.values())
 
 
 class SecuredCluster:
@@ -236,6 +236,41 @@ async def test_each_joined_produce_request_needs_its_own_permission(secured: Sec
         results = broker_pb2_grpc.BrokerStub(channel).ProduceStream(iter([message]))
         assert [one.correlation_id async for one in results if one.error.reason == "PERMISSION_DENIED"] == [1]
         assert [one.high_watermark for one in await admin.list_offsets("forbidden")] == [0]
+
+
+async def test_requests_need_only_the_permissions_that_the_manual_names(secured: SecuredCluster) -> None:
+    async def echo(request: raftmq.QueueMessage) -> None:
+        if request.value == b"bad":
+            raise raftmq.DeadLetter("refused")
+        await request.reply(request.value)
+
+    async with secured.connect() as admin, secured.connect("caller") as caller, secured.connect("bank") as bank:
+
+        async def ask(id: str) -> bytes | None:
+            return (await caller.request(id, topic="charges", id=id, timeout_ms=120_000)).value
+
+        await admin.admin.create_topic("charges", partitions=1)
+        await admin.admin.add_rules(
+            [
+                AccessRule("caller", "topic", "charges", allow=["write"]),
+                AccessRule("bank", "topic", "charges", allow=["read"]),
+                AccessRule("bank", "group", "bank", allow=["read"]),
+                AccessRule("bank", "topic", "charges.replies", allow=["write"]),
+            ]
+        )
+        await secured.known("bank", 3)
+        with pytest.raises(PermissionDenied):
+            await ask("a")
+        await admin.admin.add_rules([AccessRule("caller", "topic", "charges.replies", allow=["read", "create"])])
+        await secured.known("caller", 2)
+        stop = asyncio.Event()
+        async with bank.queue("charges", "bank") as worker, asyncio.TaskGroup() as tasks:
+            tasks.create_task(worker.run(echo, stop=stop))
+            for _ in range(2):
+                assert await ask("a") == b"a"
+                with pytest.raises(raftmq.RequestFailed, match="refused"):
+                    await ask("bad")
+            stop.set()
 
 
 # -- while calls last --------------------------------------------------------------------------------------------------
