@@ -12,6 +12,7 @@ import pytest
 
 import raftmq
 from raftmq import NewRecord, QueueSettings, errors
+from raftmq.client.net import grpc_process
 from tests.client.conftest import QUICK
 from tests.support.client.cluster import Fault
 from tests.support.client.either_client import block, done, on_client
@@ -99,6 +100,16 @@ async def test_full_queue_fails_at_once_but_an_outage_is_retried(cluster, client
 
     await on_client(kind, cluster, program)
     assert cluster.topics["t"][0].values() == [b"fits"]
+
+
+async def test_grpc_counts_as_running_while_a_client_is_open(client, monkeypatch):
+    """Its threads are recognized by name. If a release renamed them, children would hang instead of raising."""
+    monkeypatch.setattr(grpc_process, "STOP_POLLS", 1)
+    assert await client.ping(timeout_ms=LONG_MS)
+    for hidden in ("threading.enumerate", "pathlib.Path.glob"):  # Python's threads, and then those of gRPC's core
+        with monkeypatch.context() as patch:
+            patch.setattr(hidden, lambda *_: [])
+            assert not grpc_process.wait_until_grpc_has_stopped()
 
 
 PREFORKING_SERVER = """
