@@ -75,6 +75,7 @@ from raftmq.client.consuming.table import Changes, Table, TableOptions
 from raftmq.client.handling.jobs import Job, every
 from raftmq.client.handling.requests import CORRELATION_ID, REPLY_TO
 from raftmq.client.net.connection import AddressMap
+from raftmq.client.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.producing.producer import Producer
 from raftmq.client.publishing.requester import Requester, RequestFailed
 from raftmq.client.queues.acknowledgements import AckReceipt
@@ -180,10 +181,12 @@ __all__ = [
     "ProcessedKey",
     "Producer",
     "ProducerDescription",
+    "ProducerOptions",
     "Published",
     "QueueCounts",
     "QueueGroupDescription",
     "QueueMessage",
+    "QueueOptions",
     "QueueSettings",
     "QueueWorker",
     "Queues",
@@ -196,6 +199,7 @@ __all__ = [
     "Redriven",
     "ReplicaDescription",
     "RequestFailed",
+    "RequestOptions",
     "Requester",
     "Retry",
     "RetryPolicy",

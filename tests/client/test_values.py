@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field
 
 import raftmq
 from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
-from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
+from raftmq.client.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.values import Codec
 from raftmq.common import rpc_methods
 from tests.support.client.either_client import block, done, following, on_client

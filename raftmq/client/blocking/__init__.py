@@ -16,7 +16,6 @@ batches with the thread through its ``mailbox``. A client can be shared between 
 from raftmq.client.blocking.client import BlockingClient, connect
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
 from raftmq.client.blocking.fake_message import FakeMessage
-from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.receipts import DeliveryCallback
 from raftmq.client.blocking.requester import BlockingRequester
@@ -36,8 +35,5 @@ __all__ = [
     "BlockingWorker",
     "DeliveryCallback",
     "FakeMessage",
-    "ProducerOptions",
-    "QueueOptions",
-    "RequestOptions",
     "connect",
 ]

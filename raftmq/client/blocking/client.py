@@ -20,7 +20,6 @@ from raftmq.client.blocking.admin import WaitingParts, eager
 from raftmq.client.blocking.consumers import BlockingConsumer, BlockingGroupConsumer
 from raftmq.client.blocking.facade import waited
 from raftmq.client.blocking.loop_thread import LoopThread, run_in_thread
-from raftmq.client.blocking.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.blocking.producer import BlockingProducer
 from raftmq.client.blocking.requester import BlockingRequester
 from raftmq.client.blocking.stop import for_event_loop
@@ -38,6 +37,7 @@ from raftmq.client.handling import service
 from raftmq.client.handling.functions import Hook
 from raftmq.client.handling.jobs import Job
 from raftmq.client.handling.stopping import RunUntil, stop_on_signals
+from raftmq.client.options import ProducerOptions, QueueOptions, RequestOptions
 from raftmq.client.queues.message import QueueMessage as QueueMessage
 from raftmq.client.times import Duration, to_ms
 from raftmq.client.types import ConsumedRecord, Isolation, Value

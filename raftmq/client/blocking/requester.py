@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Unpack
 
 from raftmq.client.blocking.facade import Facade
-from raftmq.client.blocking.options import RequestOptions
+from raftmq.client.options import RequestOptions
 from raftmq.client.publishing.requester import Requester
 from raftmq.client.types import ConsumedRecord, Value
 from raftmq.client.values import UNTYPED
