@@ -27,7 +27,7 @@ def place_orders() -> None:
 
 
 def find_mistakes() -> list[str]:
-    """Finish the orders that are under way, and return those that do not have exactly the right outcome."""
+    """Finish the orders that are in progress, and return those that do not have exactly the right outcome."""
     with raftmq.blocking.connect() as client:
         client.serve(*workers.jobs(client), until="empty")
         with client.consumer("order-events", value=OrderEvent, start="earliest", until="high_watermark") as consumer:

@@ -69,7 +69,7 @@ class QueueWorker[V = bytes | None]:
     unseen.
 
     **Requests.** A request whose caller has given up is acknowledged without being handed to the application. The
-    caller of any other is told when it is retried or dead-lettered. See `Requester.request`.
+    caller of any other learns when it is retried or dead-lettered. See `Requester.request`.
 
     **Partitions.** Without a list of partitions, the worker receives from all of them, including those added later.
 
