@@ -26,9 +26,12 @@ def settle_order(client: BlockingClient, message: BlockingMessage[Order]) -> Non
     charge = Charge(order.card_token, order.cents)
     try:
         reply = client.request(charge, topic="charges", id=order.id, reply=ChargeResult, timeout_ms=TIMEOUT)
+        is_paid = reply.value.is_approved
     except raftmq.RequestFailed as failure:
-        raise raftmq.DeadLetter("the charge needs an operator") from failure
-    event = OrderEvent(order.id, "paid" if reply.value.is_approved else "declined")
+        if failure.outcome is not raftmq.Outcome.NOT_APPLIED:
+            raise raftmq.DeadLetter("the card may have been charged") from failure
+        is_paid = False
+    event = OrderEvent(order.id, "paid" if is_paid else "declined")
     with client.transaction(timeout_ms=TIMEOUT) as together:
         together.send("order-events", event, key=order.id)
         together.send("mails", Mail(order.id, order.email, f"Your order {order.id} is {event.status}."))

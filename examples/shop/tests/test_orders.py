@@ -43,6 +43,19 @@ def test_orders_are_paid_or_declined(client, http):
     assert chaos.find_mistakes() == []
 
 
+@pytest.mark.parametrize(("error", "status"), [(raftmq.DeadLetter("stolen"), "declined"), (TimeoutError(), "placed")])
+def test_failed_charge_declines_the_order_only_if_the_bank_has_refused_it(client, http, monkeypatch, error, status):
+    def fail(request):
+        if isinstance(error, TimeoutError) and request.attempt > 1:
+            raise raftmq.DeadLetter("the first attempt has not answered")
+        raise error
+
+    monkeypatch.setattr(workers, "charge_card", fail)
+    url = place_order(http)
+    client.serve(*workers.jobs(client), until="empty")
+    assert http.get(url).json()["status"] == status
+
+
 def test_repeated_order_and_repeated_outbox_row_count_once(client, http):
     url = place_order(http)
     assert http.put(url, json=ORDER).status_code == 202

@@ -38,8 +38,10 @@ class Status(StrEnum):
 
     RETRYING = "retrying"
     """The handler has failed, and the request stays in its queue. The record's value is the error."""
+    REFUSED = "refused"
+    """The responder has chosen to dead-letter the request in its first delivery. The value is the reason."""
     FAILED = "failed"
-    """The request is a dead letter. The value is the reason."""
+    """The request is a dead letter, but a handler may have had its effect, or may yet. The value is the reason."""
     EXPIRED = "expired"
     """The request was past its deadline, and will not be handled. The value is its offset."""
 

@@ -4,7 +4,7 @@ A request without an id is a record that expires at its deadline. A request with
 often it is sent, so only one record for it may be in the queue, and the next one needs proof that it has expired:
 
     append under the id ── new ───────────────────────────────────┐
-             ^             └─ known: read the replies stored since ─┴─> a reply, or "failed": return it
+             ^             └─ known: read the replies stored since ─┴─> a reply, "refused" or "failed": return it
              └── with the expired record's offset added to the id <──── "expired" for that record
 
 The broker would drop an expired record without a trace. So this record has no expiry time, and the responder's worker
@@ -58,7 +58,11 @@ CLOCK_SKEW_MS_MAX = 60_000
 
 
 class RequestFailed(PreconditionFailed):
-    """The request is a dead letter, or has left its queue without a reply. Only clients raise this error."""
+    """The request is a dead letter, or has left its queue without a reply. Only clients raise this error.
+
+    The outcome is NOT_APPLIED if the responder has refused the request in its only delivery, with `DeadLetter` or
+    because the value did not parse. Otherwise it is UNKNOWN: a handler may have had its effect, or may still be running.
+    """
 
     default_outcome = Outcome.UNKNOWN
 
@@ -77,23 +81,30 @@ class _Publisher(Sender, Protocol):
 class _Answers:
     """Sorts the records that come back for one request."""
 
-    def __init__(self, inbox: Inbox) -> None:
+    def __init__(self, inbox: Inbox, *, has_one_responder: bool) -> None:
+        self.failure: RequestFailed | None = None
+        """The error to raise if the latest status says that the request is a dead letter."""
         self.last_error = ""
         """Why the responder's last attempt has failed, if one has."""
         self.failure_at_timeout = ""
         """Why repeating the request is useless if no reply arrives, or empty if it is not."""
         self._inbox = inbox
         self._expired_offsets: set[bytes] = set()
+        self._may_have_had_effect = not has_one_responder
 
     def reply_in(self, record: ConsumedRecord) -> ConsumedRecord | None:
-        """Return `record` if it is the reply, and otherwise note its status. Raises RequestFailed."""
+        """Return `record` if it is the reply, and otherwise note its status."""
         status = header(record, STATUS)
         if status is None:
             return record
         value = record.value or b""
-        match status.decode(errors="replace"):
-            case Status.FAILED:
-                raise RequestFailed(value.decode(errors="replace"))
+        name = status.decode(errors="replace")
+        self._may_have_had_effect |= name != Status.REFUSED  # even an expired request may have been delivered before
+        self.failure = None
+        match name:
+            case Status.REFUSED | Status.FAILED:
+                outcome = Outcome.UNKNOWN if self._may_have_had_effect else Outcome.NOT_APPLIED
+                self.failure = RequestFailed(value.decode(errors="replace"), outcome=outcome)
             case Status.RETRYING:
                 self.last_error = value.decode(errors="replace")
             case Status.EXPIRED:
@@ -109,11 +120,14 @@ class _Answers:
         return found
 
     async def next_reply(self) -> ConsumedRecord | None:
-        """Wait for the next record, and return it if it is the reply."""
+        """Wait for the next record, and return it if it is the reply. Raises RequestFailed."""
         record = await self._inbox.get()
         if isinstance(record, RaftmqError):
             raise record
-        return self.reply_in(record)
+        found = self.reply_in(record)
+        if self.failure is not None:
+            raise self.failure
+        return found
 
 
 class Requester:
@@ -155,9 +169,9 @@ class Requester:
         - reply: the type to parse the reply's value as. See `Client.topic_consumer`.
 
         Raises RequestFailed, with the reason, once the responder dead-letters the request or a repeat finds that its
-        queue will not deliver it again. Raises DeadlineExceeded (outcome UNKNOWN) if no reply arrives, with the
-        responder's last error if its handler has failed. Raises Unroutable if an exchange routes to no topic, and any
-        error from sending or reading.
+        queue will not deliver it again. Only its outcome NOT_APPLIED says that the request has had no effect. Raises
+        DeadlineExceeded (outcome UNKNOWN) if no reply arrives, with the responder's last error if its handler has
+        failed. Raises Unroutable if an exchange routes to no topic, and any error from sending or reading.
         """
         if bool(topic) == bool(exchange):
             raise InvalidArgument("specify either a topic or an exchange for the request", field="topic")
@@ -178,7 +192,7 @@ class Requester:
                 own = [deadline_header(deadline_ms, topic), (REPLY_TO, reader.topic), (CORRELATION_ID, correlation_id)]
                 record = NewRecord(value, key, [*own, *with_context(headers)], id=id)
                 with reader.inbox(correlation_id.encode()) as inbox:
-                    answers = _Answers(inbox)
+                    answers = _Answers(inbox, has_one_responder=not exchange)
                     if id:
                         found = await self._ask_once(topic, record, correlation_id, reader, answers, retrier)
                     else:
@@ -276,6 +290,8 @@ class Requester:
                     async for earlier in stored:
                         if answers.reply_in(earlier) is not None:
                             return earlier
+                if answers.failure is not None:  # only now, because a late handler's reply settles the doubt
+                    raise answers.failure
                 if finished is not None and not answers.has_expired(place.offset):
                     if finished.is_dead_letter:
                         raise RequestFailed(finished.reason)

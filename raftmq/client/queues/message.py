@@ -28,7 +28,7 @@ from raftmq.client.queues.leases import LeasedDelivery, LeaseRenewer
 from raftmq.client.times import Duration, to_ms
 from raftmq.client.tracing import is_tracing, processing, trace_send, with_work
 from raftmq.client.types import Acks, BatchReceipt, Headers, NewRecord, Value, id_in
-from raftmq.client.verdicts import DeadLetter, Retry, describe_error, verdict_in
+from raftmq.client.verdicts import DeadLetter, InvalidValue, Retry, describe_error, verdict_in
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 
@@ -136,6 +136,8 @@ class QueueMessage[V = bytes | None]:
     """Whether the application has settled the message, or handed it to another process."""
     _deadline_ms = 0
     """If the message is a request, when its caller gives up."""
+    _has_handler_failed = False
+    """Whether the message is dead-lettered for a mistake of its handler, and not by its choice."""
     _key_run: KeyOrder | None = None
     """The messages with the same key that were leased with this one. It is set while this is the key's current message.
     """
@@ -371,8 +373,6 @@ class QueueMessage[V = bytes | None]:
             error = checked_error_text(error, reason, delay_ms)
             if self._key_run is not None and kind is not SettleKind.RELEASE:
                 await self._key_run.wait_for_earlier_acks()
-            if self._deadline_ms and kind is SettleKind.PARK:  # first, because a dead letter is not delivered again
-                await send_status(self._sender, self, Status.FAILED, f"{reason}: {error}" if error else reason)
             result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
         except BaseException as failure:
             self._on_settle_failed(failure)
@@ -382,9 +382,17 @@ class QueueMessage[V = bytes | None]:
         else:
             self.settled()
         if self._deadline_ms and kind is SettleKind.RETRY:
-            with contextlib.suppress(RaftmqError):  # the caller then gets only its timeout
-                await send_status(self._sender, self, Status.FAILED if result.is_at_end else Status.RETRYING, error)
+            await self._tell_caller(Status.FAILED if result.is_at_end else Status.RETRYING, error)
+        elif self._deadline_ms and kind is SettleKind.PARK:
+            # Only now is it certain that no other worker gets the request. An earlier one may still be handling it.
+            is_refusal = self.attempt == 1 and not self._has_handler_failed
+            text = f"{reason}: {error}" if error else reason
+            await self._tell_caller(Status.REFUSED if is_refusal else Status.FAILED, text)
         return result
+
+    async def _tell_caller(self, status: Status, text: str) -> None:
+        with contextlib.suppress(RaftmqError):  # the caller then gets only its timeout, and a repeat asks the queue
+            await send_status(self._sender, self, status, text)
 
     def _hold(self, identity: int) -> None:
         """Count the records that the caller enqueues from now on as this message's. `identity` identifies the caller's
@@ -546,6 +554,7 @@ class QueueMessage[V = bytes | None]:
         verdict = verdict_in(error)
         with contextlib.suppress(RaftmqError):  # the caller reports `error` instead
             if isinstance(verdict, DeadLetter):
+                self._has_handler_failed |= isinstance(verdict, InvalidValue)  # some other record did not parse
                 await self.park(verdict.reason, error=verdict.__cause__ or "")
                 return True
             if isinstance(verdict, Retry):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,9 +11,10 @@ from datetime import timedelta
 import pytest
 
 import raftmq
-from raftmq import DeadLetter, NewRecord, QueueSettings, RequestFailed, errors
+from raftmq import DeadLetter, NewRecord, Outcome, QueueSettings, RequestFailed, errors
 from raftmq.client.handling.requests import DEADLINE, header
 from raftmq.client.publishing import requester
+from raftmq.client.queues.handler_loop import HandlerLoop
 from raftmq.common import rpc_methods
 from raftmq.core.records.batch import decode_records
 from tests.support.client.blocking import program
@@ -74,6 +76,10 @@ async def abandon_request(client, charges, id):
     await until(lambda: charges.end > end)
     asked.cancel()
     await asyncio.wait({asked})
+
+
+def outcome(expected):
+    return lambda error: error.outcome is expected
 
 
 def pass_deadline(client, monkeypatch):
@@ -202,20 +208,70 @@ async def test_expired_request_stays_in_the_queue_until_its_caller_can_know(
 
 
 @pytest.mark.parametrize(
-    ("error", "text", "calls"), [(DeadLetter("stolen card"), "^stolen card$", 1), (KeyError("x"), "KeyError: 'x'", 2)]
+    ("raised", "text", "expected"),
+    [
+        ([DeadLetter("stolen card")], "^stolen card$", Outcome.NOT_APPLIED),
+        ([KeyError("x"), KeyError("x")], "KeyError: 'x'", Outcome.UNKNOWN),
+        ([KeyError("x"), DeadLetter("stolen card")], "^stolen card$", Outcome.UNKNOWN),
+        ([raftmq.InvalidValue("not a valid Receipt")], "not a valid Receipt", Outcome.UNKNOWN),
+    ],
 )
-async def test_dead_letter_reaches_the_caller_and_its_repeats(client, handled, error, text, calls):
+async def test_dead_letter_reaches_the_caller_and_its_repeats(client, handled, raised, text, expected):
     async def fail(message):
         handled.append(message.id)
-        raise error
+        raise raised[message.attempt - 1]
 
     async with responding(client, fail):
         for _ in range(2):
-            with pytest.raises(RequestFailed, match=text):
+            with pytest.raises(RequestFailed, match=text, check=outcome(expected)):
                 await ask(client, "a")
-        with pytest.raises(RequestFailed, match="not a valid Charge"):
+        with pytest.raises(RequestFailed, match="not a valid Charge", check=outcome(Outcome.NOT_APPLIED)):
             await client.request("junk", topic="charges", timeout_ms=HOUR)
-    assert len(handled) == calls
+    assert len(handled) == len(raised)
+
+
+async def test_refusal_proves_nothing_after_a_delivery_that_has_left_no_status(client, charges):
+    await abandon_request(client, charges, "a")
+    async with client.queue("charges", "bank") as worker:
+        await (await anext(worker)).release()
+        await (await anext(worker)).park("stolen card")
+    with pytest.raises(RequestFailed, match="stolen card", check=outcome(Outcome.UNKNOWN)):
+        await ask(client, "a")
+
+
+async def test_worker_that_has_lost_its_lease_reports_no_refusal(client, charges, double):
+    await abandon_request(client, charges, "a")
+    async with client.queue("charges", "bank", prefetch=1) as worker:
+        message = await anext(worker)
+        await client.queues.settle("charges", "bank", [message.token], "release")
+        with pytest.raises(errors.LeaseExpired):
+            await message.park("stolen card")
+    async with responding(client, double):
+        assert await ask(client, "a") == 2
+
+
+async def test_handler_past_its_time_limit_has_an_unknown_outcome_until_it_replies(cluster, client, monkeypatch):
+    await client.queues.alter_group("charges", "bank", attempts_max=1)
+    may_finish = threading.Event()
+    loops = []
+    run = HandlerLoop.run
+    monkeypatch.setattr(HandlerLoop, "run", lambda loop: loops.append(loop) or run(loop))
+
+    def overrun(message):
+        may_finish.wait()
+        asyncio.run_coroutine_threadsafe(message.reply(Charge(2)), loops[0]._loop).result()
+
+    async with responding(client, overrun):
+        try:
+            asked = asyncio.create_task(ask(client, "a"))
+            await until(lambda: loops and loops[0]._running)
+            loops[0]._limit_ms = 1
+            loops[0]._check_time_limits()
+            with pytest.raises(RequestFailed, match="TimeoutError", check=outcome(Outcome.UNKNOWN)):
+                await asked
+        finally:
+            may_finish.set()
+    assert await ask(client, "a") == 2
 
 
 async def test_repeat_learns_that_the_broker_has_dead_lettered_its_request(cluster, client, charges):
