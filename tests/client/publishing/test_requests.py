@@ -274,13 +274,17 @@ async def test_handler_past_its_time_limit_has_an_unknown_outcome_until_it_repli
     assert await ask(client, "a") == 2
 
 
-async def test_repeat_learns_that_the_broker_has_dead_lettered_its_request(cluster, client, charges):
+async def test_only_a_repeat_learns_that_the_broker_has_dead_lettered_its_request(cluster, client, charges, clock):
     await client.queues.alter_group("charges", "bank", attempts_max=1)
-    await abandon_request(client, charges, "a")
+    asked = asyncio.create_task(ask(client, "a"))
+    await until(lambda: charges.end)
     cluster.call(rpc_methods.RECEIVE, topic="charges", group="bank", partition=0, lease={"seconds": 1})
     cluster.pass_time(3)
-    with pytest.raises(RequestFailed, match="LEASE_EXPIRED"):
+    with pytest.raises(RequestFailed, match="LEASE_EXPIRED", check=outcome(Outcome.UNKNOWN)):
         await ask(client, "a", timeout_ms=timedelta(minutes=2))
+    clock.advance(3_600)
+    with pytest.raises(errors.DeadlineExceeded):
+        await asked
 
 
 @pytest.mark.parametrize("is_answered_late", [False, True])
