@@ -50,19 +50,19 @@ def with_hook(handle: Handle, hook: Hook | None, group: str) -> Handle:
     if hook is None:
         return handle
 
-    async def call_in_task(message: object) -> None:
+    async def call_in_task(message: object) -> object:
         with _without_suppressing(hook(message, group)):
-            await handle(message)
+            return await handle(message)
 
-    async def finish_in_task(block: ExitStack, rest: Awaitable[object]) -> None:
+    async def finish_in_task(block: ExitStack, rest: Awaitable[object]) -> object:
         with block:
-            await rest
+            return await rest
 
     def call_on_thread(message: object) -> object:
         with ExitStack() as block:
             block.enter_context(_without_suppressing(hook(message, group)))
             result = handle(message)
-            return finish_in_task(block.pop_all(), result) if is_work_left(result) else None
+            return finish_in_task(block.pop_all(), result) if is_work_left(result) else result
 
     return call_in_task if is_async(handle) else call_on_thread
 

@@ -37,7 +37,7 @@ class Status(StrEnum):
     """What has become of a request that has no reply."""
 
     RETRYING = "retrying"
-    """The handler has failed, and the request stays in its queue. The record's value is the error."""
+    """The handler has failed, but a reply may still follow. The record's value is the error."""
     REFUSED = "refused"
     """The responder has chosen to dead-letter the request in its first delivery. The value is the reason."""
     FAILED = "failed"

@@ -20,6 +20,7 @@ from raftmq.client.publishing.grouping import GroupingSender
 from raftmq.client.publishing.record_ids import append_with_ids
 from raftmq.client.publishing.requester import Requester
 from raftmq.client.publishing.retrier import IdempotentRetrier
+from raftmq.client.queues.message import QueueMessage
 from raftmq.client.times import Duration, Time, to_ms
 from raftmq.client.tracing import trace_send
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
@@ -326,4 +327,6 @@ class PublishingClient:
 
         Raises InvalidArgument if the request has no such header, and the errors of `Client.send_once`.
         """
+        if isinstance(message := getattr(request, "inner", request), QueueMessage):  # a blocking message wraps one
+            message._has_reply = True
         return await send_reply(self, request, value, headers, to_ms(timeout_ms))

@@ -170,9 +170,11 @@ class HandlerLoop:
         message._marks = (hold_first_message(id(task), self._loop_id),)
         error: BaseException | None = None
         try:
-            await handle(message)
+            result = await handle(message)
             if message._requested_settlement or message._settle_error:
                 error = await message._find_settle_error()
+            if result is not None and message._deadline_ms and error is None:
+                await message._check_was_answered(result)
         except GeneratorExit:
             raise
         except BaseException as raised:  # noqa: BLE001  `_return_to_queue` has it raised again, or logs it
@@ -235,8 +237,11 @@ class HandlerLoop:
         message._hold(get_ident())
         try:
             result = self._handle(message)
-            if result is not None and is_work_left(result):
-                return lambda _: result
+            if result is not None:
+                if is_work_left(result):
+                    return lambda _: result
+                if message._deadline_ms:
+                    return lambda _: asyncio.sleep(0, result)
         except BaseException as error:  # noqa: BLE001  the task raises it again
             return partial(_raise, error)
         finally:

@@ -136,6 +136,8 @@ class QueueMessage[V = bytes | None]:
     """Whether the application has settled the message, or handed it to another process."""
     _deadline_ms = 0
     """If the message is a request, when its caller gives up."""
+    _has_reply = False
+    """Whether the application has called `reply` or `Client.reply` for the message."""
     _has_handler_failed = False
     """Whether the message is dead-lettered for a mistake of its handler, and not by its choice."""
     _key_run: KeyOrder | None = None
@@ -283,6 +285,7 @@ class QueueMessage[V = bytes | None]:
         Raises the errors of `Client.reply`. After one, the end of the handler or block retries the message.
         """
         self._requested_settlement = None
+        self._has_reply = True
         if self._settle_error is self._reply_error:
             self._settle_error = None
         try:
@@ -336,6 +339,20 @@ class QueueMessage[V = bytes | None]:
     async def _send_reply(self, value: Value, headers: Headers) -> None:
         check_loop("the message", self.delivery.lease.loop)
         await send_reply(self._sender, self, value, headers)
+
+    async def _check_was_answered(self, result: object) -> None:
+        """Tell the caller of a request if its handler has returned `result` instead of replying.
+
+        Raises DeadLetter for a request with an id, whose repeats would wait in vain. A retry would repeat its effect.
+        """
+        if self._has_reply or not self._needs_ack:
+            return
+        mistake = TypeError(f"the handler returned a {type(result).__name__} instead of calling reply()")
+        if self.id is None:  # the result may stand for work that replies later
+            await self._tell_caller(Status.RETRYING, describe_error(mistake))
+            return
+        self._has_handler_failed = True
+        raise DeadLetter("no reply") from mistake
 
     async def _expire(self) -> None:
         """Finish a request that is past its deadline. Its caller can repeat one with an id only once it knows that."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -340,6 +340,47 @@ async def test_reply_of_a_plain_handler_is_sent_although_nothing_awaits_it(clien
 
     async with responding(client, handle):
         assert await ask(client) == 3
+
+
+@pytest.mark.parametrize("around", [None, lambda *_: nullcontext()])
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_handler_that_returns_its_answer_fails_the_request_once(client, charges, handled, is_plain, around):
+    def on_thread(message):
+        handled.append(message.id)
+        return Charge(2)
+
+    async def in_task(message):
+        return on_thread(message)
+
+    await abandon_request(client, charges, "a")
+    async with client.queue("charges", "bank") as worker:
+        await worker.run(on_thread if is_plain else in_task, around=around, until="empty")
+    [dead], _ = await client.queues.peek("charges", "bank", 0)
+    assert (dead.reason, handled) == ("no reply", ["a"])
+    with pytest.raises(RequestFailed, match="a Charge instead of calling reply", check=outcome(Outcome.UNKNOWN)):
+        await ask(client, "a")
+
+
+async def test_request_without_an_id_may_be_answered_after_its_handler_has_returned(cluster, client, charges):
+    later = []
+    asked = asyncio.create_task(ask(client))
+    await until(lambda: charges.end)
+    async with client.queue("charges", "bank") as worker:
+        await worker.run(lambda message: later.append(message) or later, until="empty")
+    [status] = cluster.topics["charges.replies"][0].values()
+    assert b"a list instead of calling reply" in status
+    await client.reply(later[0], Charge(2))
+    assert await asked == 2
+
+
+async def test_handler_may_return_the_receipt_of_its_reply(cluster, client, charges):
+    def respond(client):
+        with client.queue("charges", "bank") as worker:
+            worker.run(lambda message: client.reply(message, Charge(2)), until="empty")
+
+    await abandon_request(client, charges, "a")
+    await program(cluster, respond)
+    assert cluster.topics["charges.replies"][0].values() == [b'{"cents":2}']
 
 
 async def test_bad_requests_create_no_reply_topic(cluster, client):
