@@ -276,6 +276,7 @@ async def test_service_gives_up_on_handlers_that_hang_and_keeps_the_finished_wor
             await asyncio.Event().wait()
 
     handle = on_thread if is_plain else in_task
+    await client.queues.alter_group("orders", "q", attempts_max=1)
     worker = client.queue("orders", "q")
     member = client.consumer("orders", group="g", session_timeout_ms=HOUR)
     serving = asyncio.create_task(
@@ -290,6 +291,8 @@ async def test_service_gives_up_on_handlers_that_hang_and_keeps_the_finished_wor
     finally:
         end_of_test.set()
     assert await finished(client) == (1, 1)
+    async with client.queue("orders", "q") as successor, await anext(successor) as message:
+        assert (message.offset, message.attempt, message.failures) == (1, 2, 0)
 
 
 async def test_service_that_cannot_close_within_its_grace_period_raises(cluster, client):

@@ -62,7 +62,7 @@ class HandlerLoop:
         self._running: dict[QueueMessage, asyncio.Task[None] | None] = {}
         """The messages whose handlers have not ended, each with its task unless it is on a thread."""
         self._overdue: set[QueueMessage] = set()
-        """The running messages that have exceeded the time limit."""
+        """The running messages that have exceeded the time limit, or whose threads were left behind."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         """The tasks that run a handler or return its message, in start order, so that simulated runs are repeatable."""
         self._limit_timer: asyncio.Handle | None = None
@@ -88,7 +88,11 @@ class HandlerLoop:
             for task in self._running.copy().values():
                 if task is not None:
                     task.cancel()
-            await self._wait_for_handlers()  # a thread cannot be cancelled
+            try:
+                await self._wait_for_handlers()  # a thread cannot be cancelled
+            except asyncio.CancelledError:
+                self._leave_threads_behind()
+                raise
             raise
         finally:
             stopping.cancel()
@@ -145,6 +149,14 @@ class HandlerLoop:
             while self._tasks:
                 await asyncio.wait(self._tasks)
         self._raise_exit()
+
+    def _leave_threads_behind(self) -> None:
+        """Release the messages of the handlers that are still on threads. An expired lease would count as a failure."""
+        self._buffer.mailbox.drain()
+        for message, task in self._running.copy().items():
+            if task is None and message not in self._overdue:
+                self._overdue.add(message)
+                self._buffer.settle_in_background(_release_left_behind(message))
 
     def _raise_exit(self) -> None:
         error, self._exit_exception = self._exit_exception, None
@@ -298,6 +310,10 @@ class HandlerLoop:
             if task is not None and message.delivery.lease is lease and message._needs_ack:
                 _log.warning("%r has lost its lease, so its handler is cancelled", message)
                 task.cancel()
+
+
+async def _release_left_behind(message: QueueMessage) -> None:
+    await message._return_to_queue(SystemExit("the handler did not finish before its worker stopped"))
 
 
 def _raise(error: BaseException, _message: QueueMessage) -> Awaitable[object]:

@@ -92,13 +92,13 @@ class PrefetchBuffer:
         This happens when its turn has come, so that it does not overtake an earlier message with its key.
         """
         if message._deadline_ms and message._sender.time_ms() >= message._deadline_ms:
-            self.mailbox.post(self._settle_in_background, _expire(message))
+            self.mailbox.post(self.settle_in_background, _expire(message))
             return False
         try:
             if self._codec is not None:
                 message.value = self._codec.decode(message.value)
         except InvalidValue as error:
-            self.mailbox.post(self._settle_in_background, _dead_letter(message, error))
+            self.mailbox.post(self.settle_in_background, _dead_letter(message, error))
             return False
         return True
 
@@ -211,9 +211,10 @@ class PrefetchBuffer:
 
     def release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]:
         """Release messages that the application has not seen, in the background."""
-        return self._settle_in_background(_release_all(messages))
+        return self.settle_in_background(_release_all(messages))
 
-    def _settle_in_background(self, settling: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def settle_in_background(self, settling: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `settling` in a task that closing the worker waits for."""
         task = asyncio.create_task(settling)
         self._release_tasks.add(task)
         task.add_done_callback(self._release_tasks.discard)
