@@ -438,3 +438,32 @@ async def test_signal_lets_running_handlers_finish_and_repeats_nothing(cluster, 
             service.kill()
     assert service.returncode == 0
     assert sum(await finished(client)) == 2 + later.count(b"begun")
+
+
+FORKING_SERVICE = """
+import os, signal, sys, threading, raftmq
+
+def terminate_a_child(message):
+    read_end, write_end = os.pipe()
+    if not (child := os.fork()):
+        os.read(read_end, 1)
+        os._exit(0)
+    os.kill(child, signal.SIGTERM)
+    os.write(write_end, b"x")
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    print(status, len(signal.pthread_sigmask(signal.SIG_BLOCK, [])))
+
+with raftmq.blocking.connect(sys.argv[1]) as client:
+    client.serve(client.queue("orders", "q").handled_by(terminate_a_child), until="empty")
+"""
+
+
+async def test_child_that_a_handler_forks_ends_on_sigterm(cluster):
+    command = [sys.executable, "-c", FORKING_SERVICE, cluster.addresses]
+    service = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    try:
+        output, _ = await service.communicate()
+    finally:
+        with suppress(ProcessLookupError):
+            service.kill()
+    assert (service.returncode, output) == (0, b"%d 0\n" % -signal.SIGTERM * 3)

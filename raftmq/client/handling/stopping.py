@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from raftmq.errors import InvalidArgument, RaftmqError
 
@@ -15,6 +16,11 @@ type RunUntil = Literal["empty"] | None
 
 POLL_S_MIN, POLL_S_MAX = 0.01, 0.25
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+_former_handlers: dict[asyncio.Event, dict[signal.Signals, Any]] = {}
+"""The signal handlers that each open `stop_on_signals` block has replaced, with the outermost block first."""
+_masks_before_fork: dict[int, set[int]] = {}
+"""The signal mask of each thread that is forking."""
 
 
 class Drainable(Protocol):
@@ -74,7 +80,10 @@ async def _progress_of(source: Drainable) -> object | None:
 
 @contextmanager
 def stop_on_signals(loop: asyncio.AbstractEventLoop) -> Iterator[asyncio.Event]:
-    """Yield an event of `loop` that SIGTERM and Ctrl-C set. After either, Ctrl-C has its former effect again."""
+    """Yield an event of `loop` that SIGTERM and Ctrl-C set. After either, Ctrl-C has its former effect again.
+
+    In a child of fork(), both have their former effect.
+    """
     if threading.current_thread() is not threading.main_thread():
         raise InvalidArgument("is required outside the main thread, which alone gets signals", field="stop")
     stop = asyncio.Event()
@@ -84,13 +93,42 @@ def stop_on_signals(loop: asyncio.AbstractEventLoop) -> Iterator[asyncio.Event]:
         signal.signal(signal.SIGINT, former[signal.SIGINT])
         loop.call_soon_threadsafe(stop.set)
 
+    _former_handlers[stop] = former
     try:
         for number in STOP_SIGNALS:
             signal.signal(number, on_signal)
         yield stop
     finally:
-        for number, handler in former.items():
-            signal.signal(number, handler)
+        _set_handlers(former)
+        _former_handlers.pop(stop, None)
+
+
+def _set_handlers(handlers: dict[signal.Signals, Any]) -> None:
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+def _block_signals() -> None:
+    """Hold back the signals of a child until it has the former handlers. Python would discard an earlier one."""
+    if _former_handlers:
+        _masks_before_fork[threading.get_ident()] = set(signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS))
+
+
+def _unblock_signals() -> None:
+    if (mask := _masks_before_fork.pop(threading.get_ident(), None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _restore_signals_in_child() -> None:
+    while _former_handlers:
+        _set_handlers(_former_handlers.popitem()[1])
+    _unblock_signals()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_restore_signals_in_child
+    )
 
 
 async def pause_unless_stopped(seconds: float, stop: asyncio.Event) -> None:
