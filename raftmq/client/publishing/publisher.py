@@ -148,6 +148,7 @@ class PublishingClient:
 
         - Each record has its own ``id``, which its readers see. A record whose id is known is skipped, whatever its
           content, so a repeat may have more, fewer or other records. A receipt's ``count`` is that of the new ones.
+          If a record is too large or cannot be encoded, the error's ``metadata`` has its id as ``record_id``.
         - `message_id` stands for up to 10,000 records, which each partition appends atomically. A repeat returns the
           original receipts with `duplicate` set. It must have the same records and delays, or InvalidArgument is
           raised. A record's ``deliver_after_ms`` counts from the first append.

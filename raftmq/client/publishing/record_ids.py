@@ -60,7 +60,14 @@ async def append_with_ids(
     topic = await describe_current_topic(router, retrier, name)
     if keyless_partition is not None:
         select_partition_numbers(topic, [keyless_partition])
-    identified = [identify(record, router.metadata.clock) for record in records]
+    identified = []
+    for new in records:
+        try:
+            identified.append(identify(new, router.metadata.clock))
+        except InvalidArgument as invalid:
+            if invalid.field not in ("id", "message_id"):
+                _name_record(invalid, new.id)
+            raise
     partitions = await choose_partitions(router, retrier, topic, identified, keyless_partition)
     by_partition: dict[int, list[IdentifiedRecord]] = {}
     for partition, record in zip(partitions, identified, strict=True):
@@ -72,8 +79,9 @@ async def append_with_ids(
             receipts.extend(
                 await retrier.produce(produce_request(name, partition, batch, acks), may_wait=len(batch) == 1)
             )
-        except QueueFull, MessageTooLarge:
+        except (QueueFull, MessageTooLarge) as error:
             if len(batch) == 1:
+                _name_record(error, batch[0].id)
                 raise
             await append(partition, batch[: len(batch) // 2])  # the whole batch may never fit
             await append(partition, batch[len(batch) // 2 :])
@@ -88,6 +96,12 @@ async def append_with_ids(
         if error is not None:
             raise error
     return sorted(receipts, key=lambda receipt: receipt.partition)
+
+
+def _name_record(error: RaftmqError, record_id: str) -> None:
+    error.message = f"{error.message} (record {record_id!r})"
+    error.args = (error.message,)
+    error.metadata["record_id"] = record_id
 
 
 def _batches(records: Sequence[IdentifiedRecord], bytes_max: int) -> Iterator[list[IdentifiedRecord]]:

@@ -118,3 +118,15 @@ async def test_id_is_rejected_where_it_would_not_deduplicate_and_required_otherw
     with pytest.raises(errors.InvalidArgument, check=field("message_id")):
         await client.send_once("t", [*rows([1]), NewRecord("v")])
     assert partition.values() == []
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "stored"),
+    [(bytes(5_000), errors.MessageTooLarge, [b"0"]), (object(), errors.InvalidArgument, [])],
+    ids=["too large", "invalid"],
+)
+async def test_error_names_the_record_that_cannot_be_stored(cluster, client, value, kind, stored):
+    await client.admin.create_topic("t", partitions=1, max_batch_bytes=4_096)
+    with pytest.raises(kind, match="record 'bad'", check=lambda error: error.metadata["record_id"] == "bad"):
+        await client.send_once("t", [*rows([0]), NewRecord(value, "k", id="bad"), *rows([1])])
+    assert cluster.topics["t"][0].values() == stored
