@@ -44,6 +44,10 @@ def verdict_in(error: BaseException) -> BaseException:
     return error
 
 
+def retry_reason(retry: Retry) -> str:
+    return str(retry) or "its handler has asked for that"
+
+
 def describe_error(error: BaseException) -> str:
     """Return the text by which operators tell this error from others: its type and message, and those of its cause or
     of the errors that it groups.

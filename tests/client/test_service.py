@@ -97,6 +97,21 @@ async def test_worker_obeys_verdicts_and_its_hook_cannot_suppress_an_error(clust
     assert sorted(request.delay.ToMilliseconds() for request in cluster.requests(rpc_methods.RETRY)) == [0, 7]
 
 
+async def test_deliberate_retry_is_logged_with_its_delay_and_is_no_warning(client, caplog):
+    caplog.set_level("INFO", "raftmq")
+    async with client.queue("orders", "q") as worker, client.consumer("orders", group="g") as member:
+        for reader in (worker, member):
+            retries = [Retry("busy", delay_ms=7)]
+
+            def handle(_message, retries=retries):
+                if retries:
+                    raise retries.pop()
+
+            await reader.run(handle, until="empty")
+    logged = [(record.levelname, record.message) for record in caplog.records if "busy" in record.message]
+    assert [(level, text.endswith("is retried after 0.007 s: busy")) for level, text in logged] == [("INFO", True)] * 2
+
+
 async def test_hook_is_entered_once_for_a_plain_handler_that_returns_an_awaitable(client):
     steps = []
 

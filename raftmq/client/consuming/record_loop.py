@@ -24,7 +24,7 @@ from raftmq.client.handling.functions import Handle, is_work_left
 from raftmq.client.handling.threads import OneThread
 from raftmq.client.net.event_loop import is_current_task_cancelling
 from raftmq.client.types import ConsumedRecord
-from raftmq.client.verdicts import DeadLetter, Retry, verdict_in
+from raftmq.client.verdicts import DeadLetter, Retry, retry_reason, verdict_in
 
 _log = logging.getLogger("raftmq.client.group_consumer")
 
@@ -133,8 +133,10 @@ class RecordLoop:
             delay_s = self._retry_delay_s(key, record.offset, verdict)
             self._member._put_back_record()
             self._member._delay_partition(key, delay_s)
-            trace = None if isinstance(verdict, Retry) else error
-            _log.warning("%s was not handled, and is retried in %g s: %r", name, delay_s, error, exc_info=trace)
+            if isinstance(verdict, Retry):
+                _log.info("%s is retried after %g s: %s", name, delay_s, retry_reason(verdict))
+            else:
+                _log.warning("%s was not handled, and is retried in %g s: %r", name, delay_s, error, exc_info=error)
         elif self._send_dead_letter is None:
             error.add_note(f"{name} is not skipped, because the member has no dead_letter_topic")
             raise error

@@ -30,7 +30,7 @@ from raftmq.client.queues.leases import Lease
 from raftmq.client.queues.message import QueueMessage
 from raftmq.client.queues.prefetch_buffer import YIELD_S, PrefetchBuffer
 from raftmq.client.queues.stop_limit import ShutdownTimeout
-from raftmq.client.verdicts import DeadLetter, Retry, verdict_in
+from raftmq.client.verdicts import DeadLetter, Retry, retry_reason, verdict_in
 
 _log = logging.getLogger("raftmq.queue")
 
@@ -223,8 +223,12 @@ class HandlerLoop:
             if not await message._return_to_queue(error):
                 end = f", on its last attempt: it is now a dead letter ({where}), unless the group drops dead letters"
         finally:
-            trace = None if isinstance(verdict, Retry | DeadLetter) else error
-            _log.warning("%r was not handled%s: %r", message, end, error, exc_info=trace)
+            if isinstance(verdict, Retry) and not end:
+                delay = "the queue's back-off" if verdict.delay_ms is None else f"{verdict.delay_ms / 1000:g} s"
+                _log.info("%r is retried after %s: %s", message, delay, retry_reason(verdict))
+            else:
+                trace = None if isinstance(verdict, Retry | DeadLetter) else error
+                _log.warning("%r was not handled%s: %r", message, end, error, exc_info=trace)
 
     # -- on a thread
 
