@@ -9,6 +9,7 @@ import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from math import inf
 
 import grpc
@@ -388,6 +389,10 @@ async def test_acknowledgement_that_failed_long_ago_does_not_fail_the_end_of_the
     worker = client.queue("orders", "q")
     await client.serve(worker.handled_by(handle), stop=stop, until="empty")
     assert cluster.count("Retry") == 3
+
+
+async def test_job_is_named_after_the_function_inside_a_partial():
+    assert repr(raftmq.every(1, partial(finished, "secret"))) == "<Job finished>"
 
 
 async def test_arguments_that_would_fail_every_message_are_rejected(client):

@@ -108,11 +108,18 @@ def every(interval_ms: Duration, function: Callable[[], object]) -> Job:
     return _RepeatedJob(function, interval_ms / 1000)
 
 
+def _name_of(function: Callable[..., object]) -> str:
+    """Return a name for the log, without the arguments of a ``partial``, which may be long or secret."""
+    while isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__qualname__", type(function).__qualname__)
+
+
 class _RepeatedJob(Job):
     _has_begun = True
 
     def __init__(self, function: Callable[[], object], interval_s: float) -> None:
-        super().__init__(getattr(function, "__qualname__", repr(function)))
+        super().__init__(_name_of(function))
         self._function = function
         self._interval_s = interval_s
         self._next_call: asyncio.Future[bool] | None = None
