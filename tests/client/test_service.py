@@ -395,6 +395,16 @@ async def test_job_is_named_after_the_function_inside_a_partial():
     assert repr(raftmq.every(1, partial(finished, "secret"))) == "<Job finished>"
 
 
+@both_clients
+@pytest.mark.parametrize("method", ["handled_by", "run"])
+async def test_consumer_without_a_group_says_that_a_handler_needs_one(cluster, kind, method):
+    async def program(client):
+        with pytest.raises(errors.InvalidArgument, check=field("group")):
+            getattr(client.consumer("orders", start="earliest"), method)(id)
+
+    await on_client(kind, cluster, program)
+
+
 async def test_arguments_that_would_fail_every_message_are_rejected(client):
     @asynccontextmanager
     async def asynchronous_hook(_message, _group):

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import (
+    TYPE_CHECKING,
     Any,
     Self,
 )
@@ -65,6 +66,9 @@ class BlockingConsumer[V = bytes | None](Facade[Consumer[V]]):
     def processing(self, work: ConsumedRecord[V] | ConsumedBatch[V]) -> AbstractContextManager[object]:
         """Return a context manager that traces the processing of a record or batch. See `Consumer.processing`."""
         return self._inner.processing(work)
+
+    if not TYPE_CHECKING:
+        handled_by = run = Consumer.handled_by
 
     def __iter__(self) -> Iterator[ConsumedRecord[V]]:
         return self._records

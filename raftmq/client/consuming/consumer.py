@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
@@ -226,6 +226,14 @@ class Consumer[V = bytes | None]:
         It does nothing unless the application uses OpenTelemetry.
         """
         return processing(work)
+
+    if not TYPE_CHECKING:  # type checkers report the call themselves
+
+        def handled_by(self, *_args: object, **_options: object) -> NoReturn:
+            """Raise InvalidArgument, because only a member of a group can run a handler."""
+            raise InvalidArgument("is required to run a handler, because it keeps the position", field="group")
+
+        run = handled_by
 
     async def close(self) -> None:
         """Stop reading, and end any iteration in progress."""
