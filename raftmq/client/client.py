@@ -565,7 +565,7 @@ class Client(PublishingClient):
         - grace_ms: the time for stopping. Running handlers get four fifths of it, and are then cancelled, so that their
           messages are delivered again. Finished work is acknowledged or committed. If that does not succeed in time,
           an error is raised.
-        - around: the hook around all handlers. See `QueueWorker.run`.
+        - around: the hook around the handlers of workers and group members. See `QueueWorker.run`.
         - stop: stop when this is set, and leave the signals alone. Use it inside a server that handles them itself.
         - until: "empty" also stops once no job has work left.
         """

@@ -113,6 +113,25 @@ async def test_deliberate_retry_is_logged_with_its_delay_and_is_no_warning(clien
     assert [(level, text.endswith("is retried after 0.007 s: busy")) for level, text in logged] == [("INFO", True)] * 2
 
 
+async def test_hook_runs_on_the_thread_of_a_handler_and_nowhere_else(client):
+    hooked, handled = [], []
+
+    @contextmanager
+    def observe(_message, _group):
+        hooked.append(threading.current_thread())
+        yield
+
+    await client.send_once("orders", [NewRecord(Order(3), id="parses")])
+    await client.serve(
+        client.queue("orders", "q", value=Order).handled_by(lambda _: handled.append(threading.current_thread())),
+        raftmq.every(1, dict),
+        around=observe,
+        stop=asyncio.Event(),
+        until="empty",
+    )
+    assert (hooked, len(handled)) == (handled, 1)
+
+
 async def test_hook_is_entered_once_for_a_plain_handler_that_returns_an_awaitable(client):
     steps = []
 

@@ -192,7 +192,8 @@ class QueueWorker[V = bytes | None]:
         cancelled, so it keeps its share of `concurrency` until it returns.
 
         - around: a function that gets each message and the group's name, and returns a context manager in which the
-          handler runs. It sees the handler's exception, but cannot suppress it.
+          handler runs, on the same thread or in the same task. It sees the handler's exception, but cannot suppress it.
+          A message that does not parse reaches neither.
         - until: "empty" also ends this call once the queue has nothing left but dead letters. That waits for delayed
           messages and retries, and for the messages of other workers.
         """
