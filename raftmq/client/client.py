@@ -241,7 +241,7 @@ class Client(PublishingClient):
         """Create a producer for one topic. See `Producer`.
 
         - value: the type of the values, such as a dataclass, a pydantic model, a protobuf message or ``list[int]``. A
-          value of another type is rejected, except for bytes, which count as encoded already.
+          value that would not arrive unchanged as that type is rejected. Bytes count as encoded already.
         - acks: when the leader acknowledges a batch.
         - idempotent: ensures that retries never store duplicates. It defaults to True with ALL and QUORUM, and is not
           available with LEADER and NONE. If False, a batch that may have been applied is not retried, and its error is

@@ -1,7 +1,8 @@
 """Converts the values, keys and headers of Python programs to bytes, and values back to their types.
 
 Text is UTF-8, and a protobuf message has its wire format. Pydantic converts every other type to and from JSON. It is an
-optional dependency, and is imported when such a type is first used.
+optional dependency, and is imported when such a type is first used. The sender parses its own JSON and compares the
+result with the value, because pydantic's output may hide a secret, drop a field or turn infinity into null.
 """
 
 from __future__ import annotations
@@ -10,17 +11,25 @@ from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import lru_cache, partial
 from types import NoneType
-from typing import Any, Union, cast, get_args, get_origin
+from typing import Any, NamedTuple, Union, cast, get_args, get_origin
 
 from google.protobuf.message import Message
 
 from raftmq.client.types import ConsumedRecord, HeaderPairs, Headers, Key
+from raftmq.client.value_changes import find_change
 from raftmq.client.verdicts import InvalidValue
 from raftmq.errors import InvalidArgument
 
 UNTYPED: Any = None
 """The default of the argument ``value``, with which values are not parsed."""
 _RAW = (bytes, NoneType, bytearray, memoryview)
+
+
+class _Converters(NamedTuple):
+    dump: Callable[[Any], bytes]
+    load: Callable[[bytes], Any]
+    is_lossless: bool
+    """Whether `dump` rejects every value that `load` would not restore."""
 
 
 class Codec:
@@ -34,16 +43,23 @@ class Codec:
         members = get_args(kind) if get_origin(kind) is Union else (kind,)
         self._is_optional = NoneType in members
         others = [member for member in members if member is not NoneType]
-        self._dump, self._load = _converters(others[0] if len(others) == 1 else kind)
+        self._dump, self._load, self._is_lossless = _converters(others[0] if len(others) == 1 else kind)
 
     def encode(self, value: object) -> bytes | None:
-        """Encode `value`. Raises InvalidArgument if it does not have this type."""
-        if value is None and self._is_optional:
-            return None
+        """Encode `value`. Raises InvalidArgument unless a reader with this type would get an equal one."""
         try:
-            return self._dump(self._require(value))
-        except (TypeError, ValueError) as error:
+            data = self.encode_unchecked(value)
+            path = None if data is None or self._is_lossless else find_change(value, self._load(data))
+        except Exception as error:  # the application's serializers and validators may raise anything
             raise InvalidArgument(f"must be a valid {self._name}: {error}", field="value") from error
+        if path is not None:
+            text = f"{type(value).__name__}{path} would not arrive unchanged in a value of type {self._name}"
+            raise InvalidArgument(text, field="value")
+        return data
+
+    def encode_unchecked(self, value: object) -> bytes | None:
+        """Encode a value that `decode` has returned, as well as its type allows."""
+        return None if value is None and self._is_optional else self._dump(self._require(value))
 
     def decode(self, data: bytes | None) -> Any:
         """Parse `data`. Raises InvalidValue."""
@@ -156,13 +172,13 @@ def _codec_of_class(kind: type) -> Codec:
     return Codec(kind)
 
 
-def _converters(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+def _converters(kind: Any) -> _Converters:
     if kind is bytes:
-        return bytes.__bytes__, bytes
+        return _Converters(bytes.__bytes__, bytes, is_lossless=True)
     if kind is str:
-        return str.encode, bytes.decode
+        return _Converters(str.encode, bytes.decode, is_lossless=True)
     if isinstance(kind, type) and issubclass(kind, Message):
-        return partial(_dump_protobuf, kind), kind.FromString
+        return _Converters(partial(_dump_protobuf, kind), kind.FromString, is_lossless=True)
     return _json_converters(kind)
 
 
@@ -172,7 +188,7 @@ def _dump_protobuf(kind: type[Message], value: object) -> bytes:
     return value.SerializeToString()
 
 
-def _json_converters(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+def _json_converters(kind: Any) -> _Converters:
     try:
         from pydantic import PydanticUserError, TypeAdapter
     except ModuleNotFoundError:
@@ -184,5 +200,6 @@ def _json_converters(kind: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes
         adapter = TypeAdapter(kind)
     except PydanticUserError as error:
         raise InvalidArgument(f"values of {kind!r} cannot be converted to JSON", field="value") from error
-    # These options write what `validate_json` reads, and reject a value of another type.
-    return partial(adapter.dump_json, by_alias=True, round_trip=True, warnings="error"), adapter.validate_json
+    # These options write what `validate_json` reads. Pydantic's warnings would also object to a tuple for a list.
+    dump = partial(adapter.dump_json, by_alias=True, round_trip=True, warnings=False)
+    return _Converters(dump, adapter.validate_json, is_lossless=False)

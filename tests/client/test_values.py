@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
+import re
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from math import inf, nan
+from typing import Annotated, Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
 
 import raftmq
 from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
@@ -31,6 +37,37 @@ class Order:
 
 class Refund(BaseModel):
     order_id: str = Field(alias="orderId")
+
+
+@dataclass
+class GiftOrder(Order):
+    note: str
+
+
+class Login(BaseModel):
+    token: SecretStr
+
+
+class OneWayAlias(BaseModel):
+    user_id: int = Field(0, serialization_alias="userId")
+
+
+class Doubled(BaseModel):
+    cents: Annotated[int, AfterValidator(lambda cents: 2 * cents)]
+
+
+class Customer(BaseModel, extra="allow"):
+    email: Annotated[str, AfterValidator(str.lower)]
+    session: str = Field("", exclude=True)
+    _cache: object = PrivateAttr(default_factory=object)
+
+
+@dataclass(eq=False)
+class Basket:
+    weights: list[float]
+    limit: float | None = None
+    note: Annotated[str, Field(exclude=True)] = ""
+    _token: Annotated[object, Field(exclude=True)] = dataclasses.field(default_factory=object)
 
 
 @pytest.mark.parametrize(
@@ -59,6 +96,41 @@ def test_value_survives_encoding(kind, value, data):
 def test_value_of_another_type_is_not_encoded(kind, value):
     with pytest.raises(InvalidArgument, check=field("value")):
         Codec(kind).encode(value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "text"),
+    [
+        (Login, Login(token="hunter2"), "Login.token would not arrive"),
+        (OneWayAlias, OneWayAlias(user_id=7), "OneWayAlias.user_id would not arrive"),
+        (Doubled, Doubled(cents=1), "Doubled.cents would not arrive"),
+        (Basket, Basket([], limit=inf), "Basket.limit would not arrive"),
+        (Basket, Basket([nan]), "must be a valid Basket"),
+        (Order, GiftOrder("a", 1, "b"), "GiftOrder would not arrive"),
+        (Order, {"id": "a", "cents": 1}, "dict would not arrive"),
+        (list[Order], [Order("a", 1), GiftOrder("a", 1, "b")], "list[1] would not arrive"),
+        (dict[str, Any], {"price": Decimal(1)}, "dict['price'] would not arrive"),
+        (Customer, Customer(email="a", credit=Decimal(1)), "['credit'] would not arrive"),
+    ],
+)
+def test_value_that_would_change_is_rejected(kind, value, text):
+    with pytest.raises(InvalidArgument, match=re.escape(text), check=field("value")) as caught:
+        Codec(kind).encode(value)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Basket, Basket((1, 2.5), limit=3, note="local")),
+        (Customer, Customer(email="A@example.com", session="local", level=1)),
+        (dict[int, set[Decimal]], {1: {Decimal("1.10")}}),
+        (datetime, datetime(2040, 10, 28, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    ],
+)
+def test_ordinary_value_is_accepted_although_it_is_not_equal_to_its_copy(kind, value):
+    codec = Codec(kind)
+    assert isinstance(codec.decode(codec.encode(value)), type(value))
 
 
 @pytest.mark.parametrize("kind", [Order("a", 1), "Order", len, raftmq.Client])

@@ -52,4 +52,4 @@ async def _stored_value(router: Router, codec: Codec | None, record: ConsumedRec
     )
     async with reader:
         stored = await anext(reader, None)
-    return codec.encode(value) if stored is None else stored.value
+    return codec.encode_unchecked(value) if stored is None else stored.value
