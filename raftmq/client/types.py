@@ -6,12 +6,15 @@ frozen dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import repeat
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast
+from uuid import UUID
 
 from google.protobuf.message import Message
 
@@ -45,7 +48,8 @@ class _PydanticModel(Protocol):
     def model_dump_json(self) -> str: ...
 
 
-type Value = bytes | str | _Dataclass | _PydanticModel | Message | None
+type _Scalar = int | float | Decimal | UUID | Enum | date | time | timedelta
+type Value = bytes | str | _Dataclass | _PydanticModel | Message | _Scalar | Collection[object] | None
 """What can be sent without naming a type."""
 type Key = bytes | str | None
 type Headers = Mapping[str, bytes | str] | Sequence[tuple[str, bytes | str]]

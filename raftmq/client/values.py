@@ -7,22 +7,38 @@ result with the value, because pydantic's output may hide a secret, drop a field
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
+from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, partial
+from math import isfinite
 from types import NoneType
-from typing import Any, NamedTuple, Union, cast, get_args, get_origin
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Literal,
+    NamedTuple,
+    NewType,
+    TypeAliasType,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+)
 
 from google.protobuf.message import Message
 
-from raftmq.client.types import ConsumedRecord, HeaderPairs, Headers, Key
-from raftmq.client.value_changes import find_change
+from raftmq.client.types import ConsumedRecord, HeaderPairs, Headers, Key, NewRecord
+from raftmq.client.value_changes import SEQUENCES, find_change
 from raftmq.client.verdicts import InvalidValue
 from raftmq.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
 
 UNTYPED: Any = None
 """The default of the argument ``value``, with which values are not parsed."""
 _RAW = (bytes, NoneType, bytearray, memoryview)
+_COLLECTIONS = (*SEQUENCES, set, frozenset)
 
 
 class _Converters(NamedTuple):
@@ -40,10 +56,8 @@ class Codec:
 
     def __init__(self, kind: Any) -> None:
         self._name = kind.__name__ if isinstance(kind, type) else str(kind)
-        members = get_args(kind) if get_origin(kind) is Union else (kind,)
-        self._is_optional = NoneType in members
-        others = [member for member in members if member is not NoneType]
-        self._dump, self._load, self._is_lossless = _converters(others[0] if len(others) == 1 else kind)
+        self._is_optional = NoneType in _classes_in(kind)
+        self._dump, self._load, self._is_lossless = _converters(kind)
 
     def encode(self, value: object) -> bytes | None:
         """Encode `value`. Raises InvalidArgument unless a reader with this type would get an equal one."""
@@ -114,13 +128,35 @@ def value_bytes(value: object) -> bytes | None:
     """Encode a value by its own type. Raises InvalidArgument."""
     if isinstance(value, _RAW):
         return cast("bytes | None", value)
-    if isinstance(value, str | Message) or is_dataclass(value) or hasattr(value, "__pydantic_serializer__"):
-        kind: type = str if isinstance(value, str) else type(value)
-        return _codec_of_class(kind).encode(value)
-    raise InvalidArgument(
-        f"must be bytes, str, a dataclass, a pydantic model or a protobuf message, not {type(value).__name__}",
-        field="value",
-    )
+    if isinstance(value, str):
+        return _codec_of(str).encode(value)
+    if isinstance(value, (dict, *_COLLECTIONS)):
+        _check_items(value)
+        try:
+            return _any_to_json()(value)
+        except ValueError as error:
+            raise InvalidArgument(f"must be convertible to JSON: {error}", field="value") from error
+    return _encode_by_class(value)
+
+
+def _encode_by_class(value: object) -> bytes | None:
+    try:
+        codec = _codec_of(type(value))
+    except InvalidArgument as error:
+        text = f"must be bytes, str, a protobuf message or a value that pydantic can convert, not {type(value).__name__}"
+        raise InvalidArgument(text, field="value") from error
+    return codec.encode(value)
+
+
+def _check_items(value: object) -> None:
+    """Check each item of a collection by its own class, because the collection does not say what the reader expects."""
+    if isinstance(value, NewRecord):
+        raise InvalidArgument("must be a record's value, not a NewRecord", field="value")
+    if isinstance(value, (dict, *_COLLECTIONS)):
+        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            _check_items(item)
+    elif not (isinstance(value, str | int | bytes | None) or (isinstance(value, float) and isfinite(value))):
+        _encode_by_class(value)
 
 
 def key_bytes(key: Key) -> bytes | None:
@@ -168,18 +204,58 @@ def _headers_error() -> InvalidArgument:
 
 
 @lru_cache(1024)
-def _codec_of_class(kind: type) -> Codec:
+def _codec_of(kind: Any) -> Codec:
     return Codec(kind)
 
 
+@lru_cache(1)
+def _any_to_json() -> Callable[[Any], bytes]:
+    return _json_converters(_adapter(Any)).dump
+
+
+def _classes_in(kind: Any) -> Iterator[Any]:
+    """Yield the classes of a type's values, looking through unions, literals, aliases and annotations."""
+    origin = get_origin(kind) or kind
+    if origin is Union:
+        for member in get_args(kind):
+            yield from _classes_in(member)
+    elif origin is Literal:
+        yield from map(type, get_args(kind))
+    elif origin is Annotated:
+        yield from _classes_in(get_args(kind)[0])
+    elif isinstance(origin, TypeAliasType):
+        yield from _classes_in(origin.__value__)
+    elif isinstance(origin, NewType):
+        yield from _classes_in(origin.__supertype__)
+    else:
+        yield NoneType if origin is None else origin
+
+
+def _format_of(kind: Any) -> Any:
+    """Return ``str``, ``bytes`` or the protobuf class in which values of a class are stored, or None for JSON."""
+    if not isinstance(kind, type):
+        return None
+    return kind if issubclass(kind, Message) else next((raw for raw in (str, bytes) if issubclass(kind, raw)), None)
+
+
 def _converters(kind: Any) -> _Converters:
-    if kind is bytes:
-        return _Converters(bytes.__bytes__, bytes, is_lossless=True)
-    if kind is str:
-        return _Converters(str.encode, bytes.decode, is_lossless=True)
-    if isinstance(kind, type) and issubclass(kind, Message):
-        return _Converters(partial(_dump_protobuf, kind), kind.FromString, is_lossless=True)
-    return _json_converters(kind)
+    """Choose the format that `value_bytes` uses for the values of `kind`, so that a sender need not know the type."""
+    classes = [one for one in _classes_in(kind) if one is not NoneType]
+    formats = set(map(_format_of, classes))
+    if len(formats) != 1 or Any in classes or object in classes:
+        text = f"must be only text, only bytes, one protobuf class or only JSON, but {kind!r} leaves a reader to guess"
+        raise InvalidArgument(text, field="value")
+    [stored_as] = formats
+    if stored_as is None:
+        return _json_converters(_adapter(kind))
+    if issubclass(stored_as, Message):
+        return _Converters(partial(_dump_protobuf, stored_as), stored_as.FromString, is_lossless=True)
+    dump: Callable[[Any], bytes] = str.encode if stored_as is str else bytes.__bytes__
+    load: Callable[[bytes], Any] = bytes.decode if stored_as is str else bytes
+    if kind in (stored_as, stored_as | None):
+        return _Converters(dump, load, is_lossless=True)
+    validate = _adapter(kind).validate_python
+    return _Converters(dump, lambda data: validate(load(data)), is_lossless=False)
 
 
 def _dump_protobuf(kind: type[Message], value: object) -> bytes:
@@ -188,18 +264,21 @@ def _dump_protobuf(kind: type[Message], value: object) -> bytes:
     return value.SerializeToString()
 
 
-def _json_converters(kind: Any) -> _Converters:
+def _adapter(kind: Any) -> TypeAdapter[Any]:
     try:
         from pydantic import PydanticUserError, TypeAdapter
     except ModuleNotFoundError:
         text = f"values of {kind!r} need pydantic: install raftmq-client with its extra 'typed'"
         raise ModuleNotFoundError(text, name="pydantic") from None
-    if not (isinstance(kind, type) or type(kind).__module__ in ("types", "typing")):
+    if not (isinstance(kind, type | NewType) or type(kind).__module__ in ("types", "typing")):
         raise InvalidArgument(f"must be a type, not {kind!r}", field="value")
     try:
-        adapter = TypeAdapter(kind)
+        return TypeAdapter(kind)
     except PydanticUserError as error:
         raise InvalidArgument(f"values of {kind!r} cannot be converted to JSON", field="value") from error
+
+
+def _json_converters(adapter: TypeAdapter[Any]) -> _Converters:
     # These options write what `validate_json` reads. Pydantic's warnings would also object to a tuple for a list.
     dump = partial(adapter.dump_json, by_alias=True, round_trip=True, warnings=False)
     return _Converters(dump, adapter.validate_json, is_lossless=False)

@@ -33,7 +33,10 @@ async def asynchronous(client: raftmq.Client) -> None:
     assert_type((await anext(client.consumer("t", start=0, value=str).batches())).records[0].value, str)
     assert_type((await client.request("", topic="t", reply=list[int])).value, list[int])
     await client.producer("t").send(Order("a", 1))
-    await client.producer("t").send({})  # type: ignore[arg-type]
+    await client.producer("t").send(object())  # type: ignore[arg-type]
+    await client.send_once("t", [raftmq.NewRecord({"a": [1]}), raftmq.NewRecord(True)])
+    await client.producer("t", value=Order).send(b"{}")
+    await client.producer("t", value=Order).send_batch([raftmq.NewRecord(b"{}")])
     await client.producer("t", value=Order).send("a")  # type: ignore[arg-type]
     await client.producer("t", value=Order).send_batch([raftmq.NewRecord("a")])  # type: ignore[arg-type]
     client.consumer("t", group="g", value=str).handled_by(count)  # type: ignore[arg-type]
@@ -46,6 +49,7 @@ def blocking(client: BlockingClient) -> None:
     assert_type(client.request("", topic="t").value, bytes | None)
     client.producer("t", value=Order).post("a")  # type: ignore[arg-type]
     client.producer("t", value=Order).send("a")  # type: ignore[arg-type]
+    client.producer("t", value=Order).send(b"{}")
     client.producer("t", linger=1)  # type: ignore[call-arg]
     client.queue("t", "g", value=str).handled_by(pack)  # type: ignore[arg-type]
 """

@@ -9,8 +9,9 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from enum import StrEnum
 from math import inf, nan
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal, NewType
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -20,7 +21,7 @@ from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
 import raftmq
 from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
 from raftmq.client.options import ProducerOptions, QueueOptions, RequestOptions
-from raftmq.client.values import Codec
+from raftmq.client.values import Codec, value_bytes
 from raftmq.common import rpc_methods
 from tests.support.client.either_client import block, done, following, on_client
 from tests.support.errors import field
@@ -42,6 +43,13 @@ class Refund(BaseModel):
 @dataclass
 class GiftOrder(Order):
     note: str
+
+
+class Color(StrEnum):
+    RED = "red"
+
+
+type Answer = Literal["approved", "declined"] | None
 
 
 class Login(BaseModel):
@@ -82,10 +90,21 @@ class Basket:
         (Int64Value, Int64Value(value=1), b"\x08\x01"),
         (Int64Value | None, None, None),
         (Order | None, None, None),
+        (Answer, "approved", b"approved"),
+        (Answer, None, None),
+        (Color, Color.RED, b"red"),
+        (Literal[Color.RED], Color.RED, b"red"),
+        (NewType("Id", str), "12", b"12"),
+        (Annotated[str, Field(min_length=1)], '"a"', b'"a"'),
+        (NewType("Image", bytes), b"\xff", b"\xff"),
+        (bool, True, b"true"),
+        (Decimal, Decimal("1.10"), b'"1.10"'),
+        (tuple[int, str], (1, "a"), b'[1,"a"]'),
+        (dict[str, list[Refund]], {"a": [Refund(orderId="b")]}, b'{"a":[{"orderId":"b"}]}'),
     ],
 )
-def test_value_survives_encoding(kind, value, data):
-    assert Codec(kind).encode(value) == data
+def test_value_survives_encoding_with_or_without_its_type(kind, value, data):
+    assert Codec(kind).encode(value) == value_bytes(value) == data
     assert Codec(kind).decode(data) == value
 
 
@@ -131,6 +150,20 @@ def test_value_that_would_change_is_rejected(kind, value, text):
 def test_ordinary_value_is_accepted_although_it_is_not_equal_to_its_copy(kind, value):
     codec = Codec(kind)
     assert isinstance(codec.decode(codec.encode(value)), type(value))
+
+
+@pytest.mark.parametrize(
+    "value", [inf, [nan], {"a": [Login(token="a")]}, [b"\xff"], [Int64Value()], [object()], NewRecord("a"), iter([1])]
+)
+def test_value_without_a_type_is_checked_by_the_classes_of_its_parts(value):
+    with pytest.raises(InvalidArgument, check=field("value")):
+        value_bytes(value)
+
+
+@pytest.mark.parametrize("kind", [Order | str, int | Literal["none"], str | bytes, Int64Value | StringValue, Any])
+def test_type_with_several_formats_is_rejected(kind):
+    with pytest.raises(InvalidArgument, match="leaves a reader to guess", check=field("value")):
+        Codec(kind)
 
 
 @pytest.mark.parametrize("kind", [Order("a", 1), "Order", len, raftmq.Client])

@@ -17,9 +17,9 @@ pytestmark = pytest.mark.extended
 @pytest.mark.parametrize(
     ("given", "field"),
     [
-        ({"value": 7}, "value"),
+        ({"value": Exception()}, "value"),
         ({"value": "\ud800"}, "value"),
-        ({"value": {"a": 1}}, "value"),
+        ({"value": {"a": Exception()}}, "value"),
         ({"value": b"", "key": 7}, "key"),
         ({"value": b"", "headers": {"name": 7}}, "headers"),
         ({"value": b"", "headers": ("id", "42")}, "headers"),

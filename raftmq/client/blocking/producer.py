@@ -46,7 +46,7 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
 
     def send(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -73,14 +73,14 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
         )
 
     def send_batch(
-        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> BatchReceipt:
         """Append records to one partition atomically, and wait until they are acknowledged."""
         return self._thread.run(self._inner.send_batch(records, partition, expected_offset=expected_offset))
 
     def enqueue(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -103,7 +103,7 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
 
     def post(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -130,7 +130,7 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
             self._client_thread.mailbox.post(self._callbacks.call, on_delivery, error)
 
     def enqueue_batch(
-        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> Future[BatchReceipt]:
         """Queue records to be sent as one batch, with one future. See `Producer.enqueue_batch`."""
         receipt: ThreadReceiptFuture[BatchReceipt] = ThreadReceiptFuture()

@@ -131,7 +131,7 @@ class Producer[V = Value]:
 
     async def send(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -173,7 +173,7 @@ class Producer[V = Value]:
 
     async def enqueue(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -217,7 +217,7 @@ class Producer[V = Value]:
 
     def send_nowait(
         self,
-        value: V,
+        value: V | bytes,
         key: Key = None,
         partition: int | None = None,
         headers: Headers = (),
@@ -242,7 +242,7 @@ class Producer[V = Value]:
         self,
         receiver: Receiver[RecordReceipt],
         reserve: Callable[[int], object],
-        value: V,
+        value: V | bytes,
         key: Key,
         partition: int | None,
         headers: Headers,
@@ -264,13 +264,13 @@ class Producer[V = Value]:
     # -- many records
 
     async def send_batch(
-        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> BatchReceipt:
         """Append records to one partition atomically, and wait until they are acknowledged. See `enqueue_batch`."""
         return await (await self.enqueue_batch(records, partition, expected_offset=expected_offset))
 
     async def enqueue_batch(
-        self, records: Sequence[NewRecord[V]], partition: int | None = None, *, expected_offset: int | None = None
+        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
     ) -> asyncio.Future[BatchReceipt]:
         """Queue records to be sent as one batch. They share one future, which is several times cheaper per record.
 

@@ -53,7 +53,7 @@ async def test_blocking_transaction_raises_errors_and_commits_nothing(cluster: C
 
     def work(client: BlockingClient) -> None:
         with pytest.raises(errors.InvalidArgument, match="must be bytes, str"):
-            send(client, 7)
+            send(client, object())
         with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
             send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:

@@ -274,7 +274,7 @@ async def test_transaction_send_raises_at_once_on_a_bad_topic_or_value(cluster: 
         with pytest.raises(errors.UnknownTopic):
             await transaction.send("bils", b"a")
         with pytest.raises(errors.InvalidArgument, match="must be bytes, str"):
-            await transaction.send("bills", 7)  # type: ignore[arg-type]
+            await transaction.send("bills", object())  # type: ignore[arg-type]
 
 
 async def test_expired_transactional_id_is_initialized_again(
