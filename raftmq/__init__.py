@@ -47,6 +47,7 @@ if TYPE_CHECKING:
         Transaction,
         blocking,
         connect,
+        encode_value,
         every,
     )
 else:
@@ -97,6 +98,7 @@ __all__ = [
     "__version__",
     "blocking",
     "connect",
+    "encode_value",
     "errors",
     "every",
 ]

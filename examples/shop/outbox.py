@@ -2,18 +2,14 @@
 
 import sqlite3
 
-from pydantic import TypeAdapter
-
 import raftmq
 from raftmq.blocking import BlockingClient
 from shop.database import transaction
 from shop.messages import Order
 
-ORDER_JSON = TypeAdapter(Order)
-
 
 def add(database: sqlite3.Connection, order: Order) -> None:
-    row = f"placed {order.id}", order.id, ORDER_JSON.dump_json(order)
+    row = f"placed {order.id}", order.id, raftmq.encode_value(order)
     database.execute("INSERT INTO outbox (id, key, value) VALUES (?, ?, ?)", row)
 
 

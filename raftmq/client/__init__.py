@@ -105,6 +105,7 @@ from raftmq.client.types import (
     ServerDescription,
     TopicDescription,
 )
+from raftmq.client.values import encode_value
 from raftmq.client.verdicts import DeadLetter, InvalidValue, Retry
 from raftmq.common.tls import Tls
 
@@ -224,5 +225,6 @@ __all__ = [
     "VirtualHostDescription",
     "blocking",
     "connect",
+    "encode_value",
     "every",
 ]

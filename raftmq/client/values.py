@@ -124,8 +124,11 @@ def codec_for(kind: object) -> Codec | None:
     return None if kind is UNTYPED else Codec(kind)
 
 
-def value_bytes(value: object) -> bytes | None:
-    """Encode a value by its own type. Raises InvalidArgument."""
+def encode_value(value: object) -> bytes | None:
+    """Return the bytes that the client would send for `value`, for example to store them in an outbox.
+
+    Raises InvalidArgument if the value cannot be converted, or would not arrive unchanged.
+    """
     if isinstance(value, _RAW):
         return cast("bytes | None", value)
     if isinstance(value, str):
@@ -239,7 +242,7 @@ def _format_of(kind: Any) -> Any:
 
 
 def _converters(kind: Any) -> _Converters:
-    """Choose the format that `value_bytes` uses for the values of `kind`, so that a sender need not know the type."""
+    """Choose the format that `encode_value` uses for the values of `kind`, so that a sender need not know the type."""
     classes = [one for one in _classes_in(kind) if one is not NoneType]
     formats = set(map(_format_of, classes))
     if len(formats) != 1 or Any in classes or object in classes:

@@ -94,7 +94,9 @@ async def test_examples_run(cluster, monkeypatch, capsys) -> None:
         page.test_free_orders_are_not_packed(None)
         assert (page.health_status(), page.checkout_status(order)) == (200, 202)
         page.main()
-        page.relay(client, [(1, "c", b'{"id": "c", "cents": 1}')])
+        for row in [page.outbox_row(page.Order("c", 1)) for _ in range(2)]:
+            page.relay(client, [row])
+            page.relay(client, [row])
         page.run_packing(client)
         client.serve(
             client.queue("orders", "billing", value=page.Order).handled_by(partial(page.bill, client)),
@@ -108,6 +110,6 @@ async def test_examples_run(cluster, monkeypatch, capsys) -> None:
     finally:
         await asyncio.to_thread(page.shared.close)
     output = capsys.readouterr().out
-    assert re.findall("packing", output) == ["packing"] * 2
-    assert len(cluster.topics["bills"][0].values()) == 3
+    assert re.findall("packing", output) == ["packing"] * 3
+    assert len(cluster.topics["bills"][0].values()) == 4
     assert cluster.topics["charges.replies"][0].values() == [b"approved"] * 3

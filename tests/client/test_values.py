@@ -21,7 +21,7 @@ from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
 import raftmq
 from raftmq import InvalidArgument, InvalidValue, NewRecord, QueueSettings
 from raftmq.client.options import ProducerOptions, QueueOptions, RequestOptions
-from raftmq.client.values import Codec, value_bytes
+from raftmq.client.values import Codec, encode_value
 from raftmq.common import rpc_methods
 from tests.support.client.either_client import block, done, following, on_client
 from tests.support.errors import field
@@ -104,7 +104,7 @@ class Basket:
     ],
 )
 def test_value_survives_encoding_with_or_without_its_type(kind, value, data):
-    assert Codec(kind).encode(value) == value_bytes(value) == data
+    assert Codec(kind).encode(value) == encode_value(value) == data
     assert Codec(kind).decode(data) == value
 
 
@@ -157,7 +157,7 @@ def test_ordinary_value_is_accepted_although_it_is_not_equal_to_its_copy(kind, v
 )
 def test_value_without_a_type_is_checked_by_the_classes_of_its_parts(value):
     with pytest.raises(InvalidArgument, check=field("value")):
-        value_bytes(value)
+        encode_value(value)
 
 
 @pytest.mark.parametrize("kind", [Order | str, int | Literal["none"], str | bytes, Int64Value | StringValue, Any])

@@ -14,7 +14,7 @@ from raftmq.client.net.router import ClusterClock
 from raftmq.client.producing.accumulator import EncodedRecords
 from raftmq.client.times import to_epoch_ms, to_ms
 from raftmq.client.types import Acks, Headers, NewRecord
-from raftmq.client.values import header_pairs, key_bytes, value_bytes
+from raftmq.client.values import header_pairs, key_bytes, encode_value
 from raftmq.core.records.batch import (
     PRIORITY_MAX,
     TIMESTAMP_MAX_MS,
@@ -45,7 +45,7 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
         value, key, headers, timestamp_ms = record.value, record.key, record.headers, record.timestamp_ms
         message = types_pb2.Record(
             key=key if key is None or type(key) is bytes else key_bytes(key),
-            value=value if type(value) is bytes else value_bytes(value),
+            value=value if type(value) is bytes else encode_value(value),
             timestamp_ms=to_epoch_ms(timestamp_ms, "timestamp_ms") if timestamp_ms else 0,
         )
         for name, content in header_pairs(headers) if headers else ():
@@ -89,7 +89,7 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
         else:
             key, value = record.key, record.value
             key = key if key is None or type(key) is bytes else key_bytes(key)
-            value = value if type(value) is bytes else value_bytes(value)
+            value = value if type(value) is bytes else encode_value(value)
             if record.headers:
                 headers = encode_headers(record.headers) or _encode_other_headers(record.headers)
                 data = encode_with_headers(key, value, headers, stamp)

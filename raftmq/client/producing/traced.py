@@ -21,7 +21,7 @@ from raftmq.client.tracing import (
     with_headers,
 )
 from raftmq.client.types import BatchReceipt, HeaderPairs, Headers, Key, NewRecord, RecordReceipt
-from raftmq.client.values import header_pairs, key_bytes, value_bytes
+from raftmq.client.values import header_pairs, key_bytes, encode_value
 from raftmq.errors import MessageTooLarge, RaftmqError
 
 if TYPE_CHECKING:
@@ -220,5 +220,5 @@ class TracedProducer(Producer[Any]):
 def _max_encoded_size(record: NewRecord) -> int:
     """Return an upper bound on the record's encoded size in bytes."""
     headers = sum(len(name) + len(value) + FIELD_BYTES for name, value in header_pairs(record.headers))
-    content = len(value_bytes(record.value) or b"") + len(key_bytes(record.key) or b"")
+    content = len(encode_value(record.value) or b"") + len(key_bytes(record.key) or b"")
     return content + headers + RECORD_BYTES + FIELD_BYTES

@@ -10,7 +10,7 @@ from raftmq.client.queues.acknowledgements import SettleKind, SettleResult
 from raftmq.client.queues.message import QueueMessage, checked_error_text
 from raftmq.client.times import Duration
 from raftmq.client.types import MESSAGE_ID, Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
-from raftmq.client.values import header_pairs, key_bytes, value_bytes
+from raftmq.client.values import header_pairs, key_bytes, encode_value
 from raftmq.errors import InvalidArgument, LeaseExpired
 
 LEASE_MS = 30_000
@@ -115,7 +115,7 @@ class FakeMessage[V = bytes | None](QueueMessage[V]):
         return SettleResult()
 
     async def _send_reply(self, value: Value, headers: Headers) -> None:
-        value_bytes(value)
+        encode_value(value)
         self.replies.append(value)
 
     def _join_transaction(self) -> NoReturn:

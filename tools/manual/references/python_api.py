@@ -17,7 +17,7 @@ CLIENT_PAGE = "docs/reference/python/client.md"
 
 _MAIN = (
     "connect", "Client", "Producer", "Consumer", "GroupConsumer", "QueueWorker", "QueueMessage", "Transaction", "Table",
-    "Requester", "every",
+    "Requester", "every", "encode_value",
 )  # fmt: skip
 
 
