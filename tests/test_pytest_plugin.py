@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -131,6 +132,24 @@ def test_fourth_gets_new_nodes(client):
 """
 
 
+WITH_SHARED_CLIENT = """
+@pytest.fixture
+def checkout(fresh_client):
+    fresh_client.sync.admin.create_topic("orders", partitions=1)
+    assert checkout_status(Order("a", 1)) == 202
+    assert fresh_client.list_offsets("orders")[0].high_watermark == 1
+
+def test_first(checkout):
+    pass
+
+def test_second_has_the_same_nodes_and_kills_one(checkout, raftmq_cluster):
+    raftmq_cluster.kill(1)
+
+def test_third_has_new_nodes(checkout):
+    pass
+"""
+
+
 def run_pytest(source: str, folder: Path, **variables: str) -> None:
     (folder / "test_user.py").write_text(source)
     done = subprocess.run(
@@ -174,3 +193,11 @@ def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path, with_proxies:
 @pytest.mark.integration
 def test_pytest_cluster_fixture_reuses_nodes_but_nothing_that_a_test_has_made(tmp_path: Path) -> None:
     run_pytest(ISOLATED, tmp_path, **toxiproxy_variable(with_proxies=False))
+
+
+@pytest.mark.integration
+def test_shared_client_of_the_manual_follows_the_fixture_from_test_to_test(tmp_path: Path) -> None:
+    page = (Path(__file__).parents[1] / "docs/build/services.md").read_text()
+    examples = "\n\n".join(re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE))
+    source = examples.replace("seconds=10", "seconds=120") + WITH_SHARED_CLIENT
+    run_pytest(source, tmp_path, **toxiproxy_variable(with_proxies=False))

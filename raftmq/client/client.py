@@ -33,7 +33,7 @@ from raftmq.client.handling import service
 from raftmq.client.handling.functions import Hook
 from raftmq.client.handling.jobs import Job
 from raftmq.client.handling.stopping import RunUntil, stop_on_signals
-from raftmq.client.net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
+from raftmq.client.net.connection import AddressMap, ConnectionPool, parse_addresses
 from raftmq.client.net.health import is_any_node_ready
 from raftmq.client.net.login import Secret, create_session
 from raftmq.client.net.protobuf_conversion import in_range
@@ -95,7 +95,8 @@ def connect(
     to those nodes, so one address is enough if it responds at that time.
 
     - lazy: connect on first use instead, so that the program can start while the cluster is down. Producers then open
-      too, and hold their records until a node answers.
+      too, and hold their records until a node answers. Without `addresses`, the first use also reads the environment,
+      and raises its errors.
     - connect_timeout_ms: how long entering may take before the last error is raised.
     - retry: the back-off between attempts, and an optional function to call before each wait.
     - address_map: a function from the host and port that a node advertises to the host and port to dial instead. It is
@@ -119,17 +120,21 @@ def connect(
         raise InvalidArgument("must have 1 to 128 printable characters, without spaces", field="client_id")
     if address_map is not None and is_async(address_map):
         raise InvalidArgument("must be a regular function, not a coroutine function", field="address_map")
-    if addresses is None:
-        addresses = _addresses_from_environment()
-        tls = tls or os.environ.get("RAFTMQ_TLS") or None
-    elif not isinstance(addresses, str):
-        addresses = _join_addresses(addresses)
-    credentials = None if tls is None else _load_tls_credentials(tls)
-    session = create_session(client_id, user, password, token, credentials)
-    pool = ConnectionPool(address_map, lambda address: NodeChannel(address, session, credentials), session)
+    pool = ConnectionPool(address_map)
+
+    def configure() -> str:
+        """Give the pool its credentials, and return the addresses."""
+        if addresses is None:
+            found, files = _addresses_from_environment(), tls or os.environ.get("RAFTMQ_TLS") or None
+        else:
+            found, files = addresses if isinstance(addresses, str) else _join_addresses(addresses), tls
+        credentials = None if files is None else _load_tls_credentials(files)
+        pool.use_credentials(create_session(client_id, user, password, token, credentials), credentials)
+        return found
+
     open_objects = OpenObjects(outlives_loop=True)
     return Client(
-        addresses,
+        configure if lazy and addresses is None else configure(),
         connect_timeout_ms=to_ms(connect_timeout_ms),
         retry=retry,
         address_map=address_map,
@@ -144,7 +149,7 @@ class Client(PublishingClient):
 
     def __init__(
         self,
-        addresses: str,
+        addresses: str | Callable[[], str],
         *,
         connect_timeout_ms: int,
         retry: RetryPolicy | None,
@@ -158,7 +163,9 @@ class Client(PublishingClient):
         self._connect_timeout_ms = connect_timeout_ms
         self._retry_policy = retry or RetryPolicy()
         self._pool = pool or ConnectionPool(address_map)
-        self._metadata = MetadataCache(self._pool, parse_addresses(addresses))
+        self._metadata = MetadataCache(
+            self._pool, (lambda: parse_addresses(addresses())) if callable(addresses) else parse_addresses(addresses)
+        )
         self._metadata.is_lazy = lazy
         super().__init__(Router(self._metadata, self._retry_policy))
         self._open_objects = open_objects or OpenObjects()

@@ -106,9 +106,9 @@ async def test_examples_run(cluster, monkeypatch, capsys) -> None:
         page.place(client, order)
 
     try:
-        await asyncio.to_thread(use, page.shared)
+        await asyncio.to_thread(use, page.shared_client())
     finally:
-        await asyncio.to_thread(page.shared.close)
+        await asyncio.to_thread(page.shared_client().close)
     output = capsys.readouterr().out
     assert re.findall("packing", output) == ["packing"] * 3
     assert len(cluster.topics["bills"][0].values()) == 4

@@ -39,6 +39,28 @@ async def test_addresses_and_tls_come_from_the_environment_together(cluster, mon
         pass
 
 
+@both_clients
+async def test_lazy_client_reads_the_environment_when_it_first_connects(cluster, monkeypatch, kind):
+    (orders,) = cluster.create("orders")
+    monkeypatch.delenv("RAFTMQ_BOOTSTRAP", raising=False)
+    monkeypatch.setenv("RAFTMQ_TLS", "missing.pem")
+    lazy = (raftmq.blocking.connect if kind == "blocking" else raftmq.connect)(lazy=True)
+
+    async def program(_):
+        async with block(lazy):
+            with pytest.raises(errors.InvalidArgument, match="RAFTMQ_BOOTSTRAP"):
+                await done(lazy.send_once("orders", [NewRecord("early", id="a")]))
+            with pytest.raises(errors.InvalidArgument, match="RAFTMQ_BOOTSTRAP"):
+                async with block(lazy.producer("orders")):
+                    pass
+            monkeypatch.setenv("RAFTMQ_BOOTSTRAP", cluster.addresses)
+            monkeypatch.delenv("RAFTMQ_TLS")
+            await done(lazy.send_once("orders", [NewRecord("late", id="a")]))
+
+    await on_client(kind, cluster, program)
+    assert orders.values() == [b"late"]
+
+
 async def test_lazy_client_and_its_producer_open_while_the_cluster_is_down(cluster):
     (orders,) = cluster.create("orders")
     for method in ("GetMetadata", "GetServerInfo"):

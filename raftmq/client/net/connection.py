@@ -467,16 +467,21 @@ class ConnectionPool:
         self,
         address_map: AddressMap | None = None,
         open_channel: Callable[[Address], NodeChannel] = NodeChannel,
-        session: Session | None = None,
     ) -> None:
-        """Create a pool. Closing it also closes `session`, which its channels share."""
         self._address_map = address_map
         self._open_channel = open_channel
-        self._session = session
+        self._session: Session | None = None
+        """The session that all channels share, which closes with the pool."""
         self._channels: dict[Address, NodeChannel] = {}
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the first use, to which the channels belong."""
+
+    def use_credentials(self, session: Session, credentials: Credentials | None) -> None:
+        """Open all channels with this session and these TLS credentials."""
+        assert not self._channels
+        self._session = session
+        self._open_channel = lambda address: NodeChannel(address, session, credentials)
 
     def channel_at(self, address: Address) -> NodeChannel:
         """Return the channel to exactly this address. Raises ClientClosed after `close`."""

@@ -181,11 +181,12 @@ class ClusterImage:
 class MetadataCache:
     """Keeps a `ClusterImage` up to date. Concurrent callers share one refresh."""
 
-    def __init__(self, pool: ConnectionPool, bootstrap: Sequence[Address]) -> None:
+    def __init__(self, pool: ConnectionPool, bootstrap: Sequence[Address] | Callable[[], Sequence[Address]]) -> None:
+        """Create an empty cache. If `bootstrap` is a function, it is called when a channel is first needed."""
         self.image = ClusterImage()
         self.clock = ClusterClock()
         self._pool = pool
-        self._bootstrap_addresses = tuple(bootstrap)
+        self._bootstrap = bootstrap
         self.watchers: set[Callable[[], None]] = set()
         """The callbacks to run, in no particular order, after the cached topics have changed."""
         self.is_lazy = False
@@ -206,7 +207,9 @@ class MetadataCache:
             if turn is None:
                 turn = self._round_robin_index = (self._round_robin_index + 1) % len(nodes)
             nodes = nodes[turn % len(nodes) :] + nodes[: turn % len(nodes)]
-        nodes += [self._pool.channel_at(address) for address in self._bootstrap_addresses]
+        if callable(self._bootstrap):
+            self._bootstrap = self._bootstrap()
+        nodes += [self._pool.channel_at(address) for address in self._bootstrap]
         return sorted(dict.fromkeys(nodes), key=lambda channel: channel.is_avoided)
 
     def node(self, node_id: int) -> NodeChannel:
