@@ -21,14 +21,14 @@ _SCALARS = frozenset((str, int, bool, float, bytes, type(None)))
 
 def find_change(sent: Any, received: Any) -> str | None:
     """Return the path of the first part that differs, such as ".items[2].price", or None if none does."""
-    kind: type = type(sent)
+    kind: Any = type(sent)
     if kind in _SCALARS:
-        is_same = sent == received or (sent != sent and received != received)  # noqa: PLR0124  NaN
+        is_same = sent == received or (sent != sent and received != received)  # NaN
     elif (names := _sent_fields(kind)) is not None:
         return _change_in_fields(sent, received, names) if type(received) is kind else ""
     elif isinstance(sent, SEQUENCES):
         if isinstance(received, SEQUENCES) and len(sent) == len(received):
-            return _change_in_items(enumerate(map(find_change, sent, received)), "[{}]".format)
+            return _change_in_items(enumerate(map(find_change, sent, received, strict=True)), "[{}]".format)
         is_same = False
     elif isinstance(sent, Mapping):
         if isinstance(received, Mapping) and sent.keys() == received.keys():

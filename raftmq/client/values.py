@@ -143,10 +143,13 @@ def encode_value(value: object) -> bytes | None:
 
 
 def _encode_by_class(value: object) -> bytes | None:
+    kind: type = type(value)
     try:
-        codec = _codec_of(type(value))
+        codec = _codec_of(kind)
     except InvalidArgument as error:
-        text = f"must be bytes, str, a protobuf message or a value that pydantic can convert, not {type(value).__name__}"
+        text = (
+            f"must be bytes, str, a protobuf message or a value that pydantic can convert, not {type(value).__name__}"
+        )
         raise InvalidArgument(text, field="value") from error
     return codec.encode(value)
 

@@ -73,7 +73,11 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
         )
 
     def send_batch(
-        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
+        self,
+        records: Sequence[NewRecord[V | bytes]],
+        partition: int | None = None,
+        *,
+        expected_offset: int | None = None,
     ) -> BatchReceipt:
         """Append records to one partition atomically, and wait until they are acknowledged."""
         return self._thread.run(self._inner.send_batch(records, partition, expected_offset=expected_offset))
@@ -130,7 +134,11 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
             self._client_thread.mailbox.post(self._callbacks.call, on_delivery, error)
 
     def enqueue_batch(
-        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
+        self,
+        records: Sequence[NewRecord[V | bytes]],
+        partition: int | None = None,
+        *,
+        expected_offset: int | None = None,
     ) -> Future[BatchReceipt]:
         """Queue records to be sent as one batch, with one future. See `Producer.enqueue_batch`."""
         receipt: ThreadReceiptFuture[BatchReceipt] = ThreadReceiptFuture()

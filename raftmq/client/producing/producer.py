@@ -264,13 +264,21 @@ class Producer[V = Value]:
     # -- many records
 
     async def send_batch(
-        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
+        self,
+        records: Sequence[NewRecord[V | bytes]],
+        partition: int | None = None,
+        *,
+        expected_offset: int | None = None,
     ) -> BatchReceipt:
         """Append records to one partition atomically, and wait until they are acknowledged. See `enqueue_batch`."""
         return await (await self.enqueue_batch(records, partition, expected_offset=expected_offset))
 
     async def enqueue_batch(
-        self, records: Sequence[NewRecord[V | bytes]], partition: int | None = None, *, expected_offset: int | None = None
+        self,
+        records: Sequence[NewRecord[V | bytes]],
+        partition: int | None = None,
+        *,
+        expected_offset: int | None = None,
     ) -> asyncio.Future[BatchReceipt]:
         """Queue records to be sent as one batch. They share one future, which is several times cheaper per record.
 

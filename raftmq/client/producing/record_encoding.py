@@ -14,7 +14,7 @@ from raftmq.client.net.router import ClusterClock
 from raftmq.client.producing.accumulator import EncodedRecords
 from raftmq.client.times import to_epoch_ms, to_ms
 from raftmq.client.types import Acks, Headers, NewRecord
-from raftmq.client.values import header_pairs, key_bytes, encode_value
+from raftmq.client.values import encode_value, header_pairs, key_bytes
 from raftmq.core.records.batch import (
     PRIORITY_MAX,
     TIMESTAMP_MAX_MS,

@@ -21,7 +21,7 @@ from raftmq.client.tracing import (
     with_headers,
 )
 from raftmq.client.types import BatchReceipt, HeaderPairs, Headers, Key, NewRecord, RecordReceipt
-from raftmq.client.values import header_pairs, key_bytes, encode_value
+from raftmq.client.values import encode_value, header_pairs, key_bytes
 from raftmq.errors import MessageTooLarge, RaftmqError
 
 if TYPE_CHECKING:

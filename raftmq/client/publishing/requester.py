@@ -61,7 +61,7 @@ class RequestFailed(PreconditionFailed):
     """The request is a dead letter, or has left its queue without a reply. Only clients raise this error.
 
     The outcome is NOT_APPLIED if the responder has refused the request in its only delivery, with `DeadLetter` or
-    because the value did not parse. Otherwise it is UNKNOWN: a handler may have had its effect, or may still be running.
+    because the value did not parse. Otherwise it is UNKNOWN: a handler may have had its effect, or may still run.
     """
 
     default_outcome = Outcome.UNKNOWN

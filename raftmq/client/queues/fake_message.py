@@ -10,7 +10,7 @@ from raftmq.client.queues.acknowledgements import SettleKind, SettleResult
 from raftmq.client.queues.message import QueueMessage, checked_error_text
 from raftmq.client.times import Duration
 from raftmq.client.types import MESSAGE_ID, Acks, BatchReceipt, ConsumedRecord, Headers, Key, NewRecord, Value
-from raftmq.client.values import header_pairs, key_bytes, encode_value
+from raftmq.client.values import encode_value, header_pairs, key_bytes
 from raftmq.errors import InvalidArgument, LeaseExpired
 
 LEASE_MS = 30_000

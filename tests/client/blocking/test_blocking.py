@@ -106,7 +106,7 @@ async def test_blocking_producer_post_returns_at_once_and_calls_the_delivery_cal
             for number in range(2_000):
                 producer.post(b"%d" % number, on_delivery=ends.append)
             producer.post(b"bad", partition=7, on_delivery=ends.append)
-            producer.post(7, on_delivery=ends.append)  # type: ignore[arg-type]
+            producer.post(object(), on_delivery=ends.append)  # type: ignore[arg-type]
             producer.post(b"told to nobody")
             loop.call_soon_threadsafe(gate.set)
             producer.flush()
@@ -183,7 +183,7 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_del
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
             with pytest.raises(errors.InvalidArgument, match="message, not int"):
-                producer.post(7)  # type: ignore[arg-type]
+                producer.post(object())  # type: ignore[arg-type]
             with pytest.raises(errors.InvalidArgument, match="pairs of a name"):
                 producer.post(b"", headers={"name": 7})  # type: ignore[arg-type]
             with pytest.raises(errors.MessageTooLarge):
