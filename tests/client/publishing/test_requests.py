@@ -239,6 +239,18 @@ async def test_refusal_proves_nothing_after_a_delivery_that_has_left_no_status(c
         await ask(client, "a")
 
 
+async def test_repeat_is_handled_once_its_dead_letter_was_redriven(client, charges, double, handled, monkeypatch):
+    await abandon_request(client, charges, "a")
+    async with client.queue("charges", "bank", value=Charge) as worker:
+        await (await anext(worker)).park("stolen card")
+        pass_deadline(client, monkeypatch)
+        await client.queues.redrive("charges", "bank")
+        await worker.run(double, until="empty")
+    async with responding(client, double):
+        assert await ask(client, "a") == 2
+    assert handled == ["a"]
+
+
 async def test_worker_that_has_lost_its_lease_reports_no_refusal(client, charges, double):
     await abandon_request(client, charges, "a")
     async with client.queue("charges", "bank", prefetch=1) as worker:
