@@ -182,7 +182,7 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_del
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match="message, not int"):
+            with pytest.raises(errors.InvalidArgument, match="can convert, not object"):
                 producer.post(object())  # type: ignore[arg-type]
             with pytest.raises(errors.InvalidArgument, match="pairs of a name"):
                 producer.post(b"", headers={"name": 7})  # type: ignore[arg-type]
