@@ -1,6 +1,6 @@
 """Appends records that each have their own id, as the relay of an outbox does.
 
-Each partition deduplicates by itself, so the client chooses the partitions. An id is also stored in a header, because
+Each partition deduplicates separately, so the client chooses the partitions. An id is also stored in a header, because
 the partition's own copy is not delivered to readers.
 """
 

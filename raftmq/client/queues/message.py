@@ -402,9 +402,9 @@ class QueueMessage[V = bytes | None]:
             await self._tell_caller(Status.FAILED if result.is_at_end else Status.RETRYING, error)
         elif self._deadline_ms and kind is SettleKind.PARK:
             # Only now is it certain that no other worker gets the request. An earlier one may still be handling it.
-            is_refusal = self.attempt == 1 and not self._has_handler_failed
+            is_rejected = self.attempt == 1 and not self._has_handler_failed
             text = f"{reason}: {error}" if error else reason
-            await self._tell_caller(Status.REFUSED if is_refusal else Status.FAILED, text)
+            await self._tell_caller(Status.REFUSED if is_rejected else Status.FAILED, text)
         return result
 
     async def _tell_caller(self, status: Status, text: str) -> None:

@@ -3,8 +3,8 @@
     NO_CREDIT ──credit──> WAITING ──lease committed──> ANSWERED ──taken──> WAITING, or NO_CREDIT
         └────────────────────┴────────────────────────────┴──> ENDED
 
-A subscription is a series of receive calls that the leader begins by itself. It therefore shares the line of waiting
-calls with all other workers, and one message wakes one of them.
+A subscription is a series of receive calls that the leader begins automatically. It therefore shares the line of
+waiting calls with all other workers, and one message wakes one of them.
 
 Its leases are numbered, and the number is part of each call's attempt id. That makes recovery one rule: however a
 subscription ends, the consumer goes on with the first number that it has not received. The leader, or its successor,

@@ -230,7 +230,7 @@ async def test_dead_letter_reaches_the_caller_and_its_repeats(client, handled, r
     assert len(handled) == len(raised)
 
 
-async def test_refusal_proves_nothing_after_a_delivery_that_has_left_no_status(client, charges):
+async def test_rejection_proves_nothing_after_a_delivery_that_has_left_no_status(client, charges):
     await abandon_request(client, charges, "a")
     async with client.queue("charges", "bank") as worker:
         await (await anext(worker)).release()
@@ -251,7 +251,7 @@ async def test_repeat_is_handled_once_its_dead_letter_was_redriven(client, charg
     assert handled == ["a"]
 
 
-async def test_worker_that_has_lost_its_lease_reports_no_refusal(client, charges, double):
+async def test_worker_that_has_lost_its_lease_reports_no_rejection(client, charges, double):
     await abandon_request(client, charges, "a")
     async with client.queue("charges", "bank", prefetch=1) as worker:
         message = await anext(worker)

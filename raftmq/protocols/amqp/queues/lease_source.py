@@ -28,7 +28,7 @@ class LeaseWorker(Protocol):
         """Lease up to `count` messages. After an error, the next call returns any messages that this one has leased."""
 
     async def revoke_credit(self) -> ReceiveResult:
-        """Return what the source has leased to this worker by itself, and stop that."""
+        """Return what the source has leased to this worker against its standing credit, and stop that."""
 
     def interrupt(self) -> None:
         """Let ``receive`` return early if it can, because the consumers have changed."""
