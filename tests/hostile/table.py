@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from raftmq.core.records.batch import make_batch
-from raftmq.internal.v1 import peer_pb2
+from raftmq.internal.v1 import peer_pb2, queue_links_pb2
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
 from tests.hostile import queue_rows
 from tests.hostile.access_rows import access_rows
@@ -632,6 +632,7 @@ def exchanges() -> Iterator[Row]:
 def peers() -> Iterator[Row]:
     yield row(f"{PEER}/Forward", "another cluster", peer_pb2.ForwardRequest(cluster_id="x"), "NOT_READY", "cluster_id")
     yield row(f"{PEER}/Forward", "no cluster", peer_pb2.ForwardRequest(), "NOT_READY", "cluster_id")
+    yield row(f"{PEER}/QueueLink", "no cluster", queue_links_pb2.LinkRequests(), "NOT_READY", "cluster_id")
     yield row(f"{PEER}/CheckPath", "no cluster", peer_pb2.CheckPathRequest(), "NOT_READY", "cluster_id")
     yield row(f"{PEER}/Relay", "no cluster", peer_pb2.TunnelChunk(to_node=2), "NOT_READY", "cluster_id")
     yield row(
