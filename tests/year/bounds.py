@@ -80,6 +80,8 @@ LIMITS = {
     "SqsContext.requests": 60,
     # One entry for each node, which appears on first use.
     "Queues._nodes": NODES,
+    "LinkServer._duplexes": NODES,
+    "QueueLinks._links": NODES,
     "NodeSessions._registration_seen_at": 3 * NODES,
     "NodeSessions._alive_since": 3 * NODES,
     # One entry for each Raft group or queue group that exists, which appears on first use.

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from asyncio import current_task
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, copy_context
 from functools import partial
@@ -129,11 +130,13 @@ class HandlerLoop:
     def _start_tasks(self) -> None:
         """Start a handler for each ready message that has a slot, until the event loop needs a turn."""
         take, time, is_stopped = self._buffer.take, self._loop.time, self._stop.is_set
+        process, handle = self._process, self._handle
+        start = partial(asyncio.Task, loop=self._loop, eager_start=True)
         now = time()
         yield_at = now + YIELD_S
         while message := take(now):
             self._free_slots -= 1
-            task = asyncio.Task(self._process(message, self._handle), loop=self._loop, eager_start=True)
+            task = start(process(message, handle))
             if not task.done():
                 self._track(task)
             if not self._free_slots or self._is_ending or is_stopped() or (now := time()) > yield_at:
@@ -177,7 +180,7 @@ class HandlerLoop:
     # -- in a task
 
     async def _process(self, message: QueueMessage, handle: Callable[[QueueMessage], Awaitable[object]]) -> None:
-        self._running[message] = task = asyncio.current_task()
+        self._running[message] = task = current_task()
         message.delivery.is_kept_alive = True
         message._marks = (hold_first_message(id(task), self._loop_id),)
         error: BaseException | None = None
@@ -194,9 +197,8 @@ class HandlerLoop:
         del self._running[message]
         message._stop_holding()
         self._free_slots += 1
-        buffer = self._buffer
-        buffer.changed.set()
-        buffer.demand.note_request(self._loop.time())
+        self._buffer.changed.set()
+        self._buffer.demand.note_request(self._loop.time())
         if message in self._overdue:
             self._overdue.discard(message)
             error = error and self._time_limit_error()

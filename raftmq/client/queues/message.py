@@ -136,6 +136,8 @@ class QueueMessage[V = bytes | None]:
     """Whether the application has settled the message, or handed it to another process."""
     _deadline_ms = 0
     """If the message is a request, when its caller gives up."""
+    _needs_admission = False
+    """Whether the message has a deadline to check, or a value to parse, before the application gets it."""
     _has_reply = False
     """Whether the application has called `reply` or `Client.reply` for the message."""
     _has_handler_failed = False
@@ -170,14 +172,14 @@ class QueueMessage[V = bytes | None]:
         self.delivery = LeasedDelivery(self.topic, self.partition, self.offset, self.token, lease)
         """The worker's internal state for the message."""
         record = wire.record
-        value: Any = record.value or (b"" if record.HasField("value") else None)
-        self.value = value
+        self.value = record.value or (b"" if record.HasField("value") else None)  # type: ignore[assignment]
         if record.HasField("key"):
             self.key = record.key
         if record.headers:
             self.headers = tuple([(header.name, header.value) for header in record.headers[:]])
             if self.headers[0][0] == DEADLINE:
                 self._deadline_ms = parse_deadline(self.headers[0][1], self.topic, record.expires_at_ms)
+                self._needs_admission = True
         if record.timestamp_ms:
             self.timestamp_ms = record.timestamp_ms
         self.append_time_ms = wire.append_time_ms

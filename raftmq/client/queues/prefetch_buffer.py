@@ -80,7 +80,7 @@ class PrefetchBuffer:
             ):
                 delivery.taken = now
                 self.demand.note_delivered(now)
-                if (self._codec is None and not message._deadline_ms) or self._admit(message):
+                if not message._needs_admission or self._admit(message):
                     return message
             else:
                 self.mailbox.post(self.release, [message])
@@ -195,6 +195,9 @@ class PrefetchBuffer:
         if kept and lease.is_suspect and not self.leases.admit_crash_suspect(kept[0].delivery):
             return messages
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
+        if self._codec is not None:
+            for message in kept:
+                message._needs_admission = True
         self.ready.extend(first_per_key(self, kept) if has_key_runs else kept)
         if kept:
             self.changed.set()

@@ -48,7 +48,6 @@ class Link:
         self._ids = count(1)
         self._waiting: dict[int, tuple[GroupId, OnResponse]] = {}
         self._has_responded = True
-        self._schedule_probe()
 
     @property
     def has_room(self) -> bool:
@@ -85,20 +84,16 @@ class Link:
                 request[1](response)
 
     def on_closed(self) -> None:
-        self._probe_timer.cancel()
         self._on_closed(self)
         self.give_up(lambda _: True)
 
-    def _schedule_probe(self) -> None:
-        self._probe_timer = asyncio.get_running_loop().call_later(PROBE_EVERY_S, self._probe, context=Context())
-
-    def _probe(self) -> None:
-        if not self._has_responded:
+    def probe(self) -> None:
+        """Ask for a response, or close the link if none has come since the last call."""
+        if self._has_responded:
+            self._has_responded = False
+            self._writer.frame().requests.add()
+        else:
             self._duplex.close()
-            return
-        self._has_responded = False
-        self._writer.frame().requests.add()
-        self._schedule_probe()
 
 
 class QueueLinks:
@@ -112,6 +107,7 @@ class QueueLinks:
         self._opening: set[NodeId] = set()
         self._tasks = BackgroundTasks("queue-link", log_task_failure)
         self._is_check_due = False
+        self._probe_timer: asyncio.TimerHandle | None = None
 
     def to_leader(self, group: GroupId) -> Link | None:
         """Return the link to the leader of `group`, if it is open and can take a request now."""
@@ -156,7 +152,14 @@ class QueueLinks:
 
     def _on_opened(self, node: NodeId, duplex: Duplex) -> Link:
         link = self._links[node] = Link(node, duplex, self._view.local_partitions.budget, self._on_closed)
+        if self._probe_timer is None:
+            self._probe_links()
         return link
+
+    def _probe_links(self) -> None:
+        self._probe_timer = asyncio.get_running_loop().call_later(PROBE_EVERY_S, self._probe_links, context=Context())
+        for link in list(self._links.values()):
+            link.probe()
 
     def _on_closed(self, link: Link) -> None:
         del self._links[link.leader]
