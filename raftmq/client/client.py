@@ -158,7 +158,6 @@ class Client(PublishingClient):
         open_objects: OpenObjects | None = None,
         lazy: bool = False,
     ) -> None:
-        self._is_lazy = lazy
         self._addresses = addresses
         self._connect_timeout_ms = connect_timeout_ms
         self._retry_policy = retry or RetryPolicy()
@@ -299,7 +298,7 @@ class Client(PublishingClient):
             compression=to_compression(compression),
             stream=stream,
             wait_if_full=wait_if_full,
-            opens_without_cluster=self._is_lazy,
+            opens_without_cluster=self._metadata.is_lazy,
         )
         kind: type[Producer[V]] = TracedProducer if is_tracing() else Producer
         return kind(
@@ -580,7 +579,7 @@ class Client(PublishingClient):
             await service.serve(jobs, to_ms(grace_ms), around, stopping, until)
 
     async def __aenter__(self) -> Self:
-        if self._is_lazy:
+        if self._metadata.is_lazy:
             return self
         limit_ms = self._connect_timeout_ms
         reason = Unavailable(f"no answer from {self._addresses} within {limit_ms} ms")

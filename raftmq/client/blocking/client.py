@@ -228,7 +228,7 @@ class BlockingClient(WithTables):
         return self.__enter__()
 
     def __enter__(self) -> Self:
-        if self._inner._is_lazy:
+        if self._inner._metadata.is_lazy:
             return self
         try:
             self._thread.run(self._inner.__aenter__())

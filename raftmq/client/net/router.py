@@ -190,7 +190,7 @@ class MetadataCache:
         self.watchers: set[Callable[[], None]] = set()
         """The callbacks to run, in no particular order, after the cached topics have changed."""
         self.is_lazy = False
-        """Whether the first response must prompt a refresh, because opening the client has made none."""
+        """Whether the client opens without the cluster, so that the first response must prompt a refresh."""
         self._shared_refresh = SingleFlight("raftmq-metadata", self._refresh)
         self._refreshed_at = 0.0
         """When `refresh_soon` last started a refresh, by the event loop's clock."""
