@@ -110,17 +110,11 @@ fuzz: $(STAMP) ## Send EXAMPLES random requests (default 500) to each gRPC metho
 bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines
 	@$(BIN)/raftmq bench all
 
-.PHONY: compare-producers
-compare-producers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the Python, Go and TypeScript producers side by side
-	@cd clients/go && go build -o build/ ./cmd/benchmark
-	@cd clients/typescript && npm run --silent build
-	@$(BIN)/python -m tools.compare_producers
+ROUNDS ?= 3
 
-.PHONY: compare-readers
-compare-readers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the three clients' workers and group members side by side
-	@cd clients/go && go build -o build/ ./cmd/benchmark
-	@cd clients/typescript && npm run --silent build
-	@$(BIN)/python -m tools.compare_readers
+.PHONY: compare
+compare: $(STAMP) ## Measure raftmq beside Kafka, NATS and RabbitMQ, and update the manual; TABLES=overview is the short form
+	@$(BIN)/python -m tools.compare --rounds $(ROUNDS) $(TABLES)
 
 MINUTES ?= 10
 

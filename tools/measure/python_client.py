@@ -26,7 +26,7 @@ from raftmq.blocking import BlockingClient, BlockingMessage
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client, NewRecord, QueueMessage
 from raftmq.testing.cluster_launcher import configuration, running_cluster, wait_in_sync
-from tools.compare_readers import cpu_seconds
+from tools.compare.cluster import cpu_seconds
 
 MANY = {100: 50_000, 10_000: 5_000, 1_000_000: 300}
 """The number of records for each size of value."""

@@ -1,4 +1,4 @@
-// Benchmark is the Go side of tools/compare_producers.py and tools/compare_readers.py.
+// Benchmark is the Go side of tools/compare/languages.py.
 //
 // A producer sends its records twice, and prints the seconds until each pass was acknowledged. A worker or a member
 // prints the seconds that it took for the second half of its records.
