@@ -19,8 +19,7 @@ nav:
       - docs/build/dead-letters.md
       - docs/build/exchanges.md
       - docs/build/compaction.md
-      - docs/build/clients.md
-      - Python guide: docs/build/python.md
+      - docs/build/python.md
       - docs/build/services.md
       - Go client: clients/go/README.md
       - TypeScript client: clients/typescript/README.md

@@ -11,8 +11,8 @@
 
 ``Client.serve`` runs the handlers of workers and group members: see ``handling``.
 
-Each module documents its own guarantees, and docs/build/python.md has an example for every use. The client
-depends on the protocol, the record format and the errors, but not on broker code.
+Each module documents its own guarantees, README.md has the design decisions, and docs/build/python.md has an example
+for every use. The client depends on the protocol, the record format and the errors, but not on broker code.
 """
 
 from importlib import import_module

@@ -22,7 +22,7 @@ from tests.support.client.tracing import Spans, name, parent, spans
 __all__ = ["spans"]
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[2] / "docs" / "build/clients.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "build/python.md"
 
 
 async def test_message_keeps_its_trace_through_retries_and_dead_lettering(cluster: LocalCluster, spans: Spans) -> None:

@@ -22,7 +22,7 @@ from tests.support.integration.exchanges import example
 
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[2] / "docs" / "build/clients.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "build/python.md"
 ORDERS = 400
 GROUP = "billing"
 

@@ -50,7 +50,7 @@ def pages() -> dict[str, str]:
         ),
         "docs/reference/python/simulator.md": _page(
             "Simulated cluster",
-            "Use `raftmq.sim.Cluster` to [test your application](../../build/clients.md#testing-your-application).",
+            "Use `raftmq.sim.Cluster` to [test your application](../../build/python.md#testing-your-application).",
             [Cluster],
         ),
     }

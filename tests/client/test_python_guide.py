@@ -18,12 +18,16 @@ from tests.support.client.leases import until
 pytestmark = pytest.mark.extended
 
 ROOT = Path(__file__).parents[2]
+RUN_ELSEWHERE = ("Transactions", "Traces", "Testing your application")
+"""The sections whose examples need real nodes or the simulator, and have tests of their own."""
 
 
 def examples(page: str, cluster: Cluster) -> list[str]:
     """Return the page's Python blocks, pointed at the simulated cluster and without the call that starts
     the program."""
-    blocks: list[str] = re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
+    sections = (ROOT / page).read_text().split("\n## ")
+    text = "\n".join(section for section in sections if section.partition("\n")[0] not in RUN_ELSEWHERE)
+    blocks: list[str] = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
     return [
         re.sub(r'connect\("[^"]*"\)', f'connect("{cluster.addresses}")', block.replace("asyncio.run(main())", ""))
         for block in blocks
@@ -33,7 +37,7 @@ def examples(page: str, cluster: Cluster) -> list[str]:
 def run(block: str, known: dict[str, Any]) -> Any:
     """Execute a block and return the function that it defines."""
     before = set(known)
-    exec(compile(block, "README.md", "exec"), known)
+    exec(compile(block, "python.md", "exec"), known)
     [name] = [name for name in known if name not in before and callable(known[name]) and name != "Callable"]
     return known.pop(name)
 
@@ -51,7 +55,7 @@ def known() -> dict[str, Any]:
     return {"asyncio": asyncio, "raftmq": raftmq, "__builtins__": __builtins__}
 
 
-async def test_client_readme_examples_run(
+async def test_python_guide_examples_run(
     cluster: Cluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     blocks = iter(examples("docs/build/python.md", cluster))
@@ -89,6 +93,9 @@ async def test_client_readme_examples_run(
 
     await run_until(run(next(blocks), known)(client), lambda: "packing" in capsys.readouterr().out)
     capsys.readouterr()
+    assert [run(next(blocks), known).__name__ for _ in range(3)] == ["bill_all", "careful", "catch_up"], (
+        "groups need real nodes"
+    )
 
     await run(next(blocks), known)(client, b"7")
     assert capsys.readouterr().out == "orders 3\n"
@@ -97,14 +104,11 @@ async def test_client_readme_examples_run(
         asked = asyncio.create_task(run(next(blocks), known)(client))
         await client.reply(await anext(requests), b"1.20")
         assert await asked == b"1.20"
-    assert [run(next(blocks), known).__name__ for _ in range(3)] == ["bill_all", "careful", "catch_up"], (
-        "groups need real nodes"
-    )
-    assert run(next(blocks), known).__name__ == "replace", "operations are not for a cluster of fakes"
 
     await client.admin.delete_topic("orders")
     await asyncio.to_thread(run(next(blocks), known))
     assert "b'soon'" in capsys.readouterr().out
     await client.admin.delete_topic("orders")
     await run(next(blocks), known)(client)
+    assert run(next(blocks), known).__name__ == "replace", "operations are not for a cluster of fakes"
     assert next(blocks, None) is None, "an example that is not run here"
