@@ -21,8 +21,8 @@ nav:
       - docs/build/compaction.md
       - docs/build/python.md
       - docs/build/services.md
-      - Go client: clients/go/README.md
-      - TypeScript client: clients/typescript/README.md
+      - docs/build/go.md
+      - docs/build/typescript.md
       - docs/build/grpc.md
       - docs/build/conformance.md
       - docs/build/kafka.md

@@ -30,8 +30,10 @@ def test_go_and_typescript_order_examples_each_have_fewer_than_90_lines(name: st
     assert lines_of([ROOT / "examples" / "grpc" / name]) < 90
 
 
-def test_grpc_guide_quotes_the_tested_examples() -> None:
-    snippets = re.findall(r"```go\n(.*?)```", GUIDE, re.DOTALL)
+def test_go_guide_quotes_the_tested_examples() -> None:
+    guide = (ROOT / "docs/build/go.md").read_text(encoding="utf-8")
+    sections = guide.partition("\n## A producer\n")[2].partition("\n## Other calls\n")[0]
+    snippets = re.findall(r"```go\n(.*?)```", sections, re.DOTALL)
     for snippet, name in zip(snippets, ("producer", "worker", "member"), strict=True):
         source = (ROOT / "examples/grpc/go" / name / "main.go").read_text(encoding="utf-8")
         assert textwrap.indent(snippet, "\t") in source

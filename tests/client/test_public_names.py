@@ -30,9 +30,9 @@ def test_every_error_class_is_exported_from_the_top_level_package() -> None:
 
 
 def test_every_name_in_the_documentation_is_exported() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("raftmq/client/*")]
-    text = "".join(page.read_text() for page in pages if page.is_file())
-    text = re.sub(r"```go\n.*?```", "", text, flags=re.DOTALL)  # The Go package has the same name.
+    pages = {*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("raftmq/client/*")}
+    pages.remove(ROOT / "docs/build/go.md")  # The Go package has the same name.
+    text = "\n".join(page.read_text() for page in pages if page.is_file())
     names = set(re.findall(r"\braftmq\.([A-Z]\w+|connect|blocking|errors)\b", text))
     assert len(names) > 5
     assert [name for name in sorted(names) if not hasattr(raftmq, name)] == []
