@@ -1,4 +1,4 @@
-"""The releases in the table of docs/operate/upgrading.md, oldest first."""
+"""The releases in the table of docs/reference/versions.md, oldest first."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Release(NamedTuple):
     cluster_version: int
 
 
-_PAGE = (Path(__file__).parents[2] / "docs/operate/upgrading.md").read_text()
+_PAGE = (Path(__file__).parents[2] / "docs/reference/versions.md").read_text()
 RELEASES = [
     Release(version, commit, int(cluster_version))
     for version, commit, cluster_version in re.findall(r"^\| ([\d.]+) \| `(\w+)` \| (\d+) \|", _PAGE, re.MULTILINE)
