@@ -1,4 +1,4 @@
-"""Every guarantee in docs/learn/guarantees.md states its exceptions, and links to experiments or tests that exist."""
+"""Every guarantee in docs/learn/guarantees.md states its exceptions, and chaos/README.md links to its tests."""
 
 from __future__ import annotations
 
@@ -8,28 +8,31 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-DOCS = ROOT / "docs" / "learn"
+CHAOS = ROOT / "chaos"
 
 
 def guarantees() -> dict[str, str]:
-    """Return the text of each subsection of the section "Guarantees", by its heading."""
-    page = (DOCS / "guarantees.md").read_text("utf-8")
-    section = page.partition("\n## Guarantees\n")[2].partition("\n## ")[0]
-    _, *parts = re.split(r"^### (.+)$", section, flags=re.MULTILINE)
-    return dict(zip(parts[::2], parts[1::2], strict=True))
+    """Return the text of each subsection of the page, by its heading."""
+    page = (ROOT / "docs/learn/guarantees.md").read_text("utf-8")
+    return dict(re.findall(r"^### ([^\n]+)\n(.*?)(?=^#|\Z)", page, re.DOTALL | re.MULTILINE))
 
 
-def list_item(text: str, label: str) -> str:
-    """Return the rest of the list item that begins with a bold label, or an empty string."""
-    found = re.search(rf"^- \*\*{label}:\*\*(.*(?:\n  .*)*)", text, re.MULTILINE)
-    return found[1].strip() if found else ""
+def listed_tests() -> dict[str, str]:
+    """Return the cell that lists the tests of each guarantee, by the guarantee's heading."""
+    page = (CHAOS / "README.md").read_text("utf-8")
+    table = page.partition("| Guarantee | Experiments and tests |\n|---|---|\n")[2].partition("\n\n")[0]
+    return dict(re.findall(r"^\| (.+?) \| (.*) \|$", table, re.MULTILINE))
+
+
+def has_exceptions(guarantee: str) -> bool:
+    return re.search(r"^\*\*Exceptions:\*\* \S", guarantee, re.MULTILINE) is not None
 
 
 def is_defined(name: str, file: Path) -> bool:
     """Return whether `file` is the experiment `name`, or a test module that defines the test `name`."""
     if not file.is_file():
         return False
-    if file.parent == ROOT / "chaos" and file.suffix == ".yml":
+    if file.parent == CHAOS and file.suffix == ".yml":
         definition = rf"^name: {re.escape(name)}$"
     elif file.is_relative_to(ROOT / "tests") and file.match("test_*.py") and name.startswith("test_"):
         definition = rf"^ *(?:async )?def {re.escape(name)}\("
@@ -38,36 +41,41 @@ def is_defined(name: str, file: Path) -> bool:
     return re.search(definition, file.read_text("utf-8"), re.MULTILINE) is not None
 
 
-def defects(guarantee: str) -> list[str]:
-    """Return the labels that a guarantee lacks, and the texts of its dead links to tests."""
-    links = re.findall(r"\[([^\]]*)\]\(([^)]*)\)", list_item(guarantee, "Tests"))
-    missing = [
-        label for label, found in (("Exceptions", list_item(guarantee, "Exceptions")), ("Tests", links)) if not found
-    ]
-    return missing + [text for text, path in links if not is_defined(text.strip("`"), (DOCS / path).resolve())]
+def defects(cell: str) -> list[str]:
+    """Return the texts of the dead links in a list of tests, or "no link"."""
+    links = re.findall(r"\[([^\]]*)\]\(([^)]*)\)", cell)
+    dead = [text for text, path in links if not is_defined(text.strip("`"), (CHAOS / path).resolve())]
+    return dead if links else ["no link"]
 
 
-def test_every_guarantee_states_its_exceptions_and_links_to_existing_tests() -> None:
+def test_every_guarantee_states_its_exceptions() -> None:
     found = guarantees()
     assert found
-    assert {heading: defects(text) for heading, text in found.items() if defects(text)} == {}
+    assert [heading for heading, text in found.items() if not has_exceptions(text)] == []
+
+
+def test_every_guarantee_has_links_to_existing_tests() -> None:
+    listed = listed_tests()
+    assert list(listed) == list(guarantees())
+    assert {heading: defects(cell) for heading, cell in listed.items() if defects(cell)} == {}
 
 
 @pytest.mark.parametrize(
-    ("tests", "expected"),
+    ("cell", "expected"),
     [
-        ("", ["Tests"]),
-        ("- **Tests:** `power-cut`", ["Tests"]),
-        ("- **Tests:** [`power-cut`](../../chaos/power-cut.yml),\n  [`gone`](../../chaos/gone.yml)", ["`gone`"]),
-        ("- **Tests:** [`kill-all`](../../chaos/power-cut.yml)", ["`kill-all`"]),
-        ("- **Tests:** [`test_gone`](../../tests/test_guarantees.py)", ["`test_gone`"]),
-        ("- **Tests:** [`defects`](../../tests/test_guarantees.py)", ["`defects`"]),
-        ("- **Tests:** [the manual](../../README.md)", ["the manual"]),
+        ("", ["no link"]),
+        ("`power-cut`", ["no link"]),
+        ("[`power-cut`](power-cut.yml), [`gone`](gone.yml)", ["`gone`"]),
+        ("[`kill-all`](power-cut.yml)", ["`kill-all`"]),
+        ("[`test_gone`](../tests/test_guarantees.py)", ["`test_gone`"]),
+        ("[`defects`](../tests/test_guarantees.py)", ["`defects`"]),
+        ("[the manual](../README.md)", ["the manual"]),
     ],
 )
-def test_guarantees_doc_check_reports_a_missing_or_dead_link_to_a_test(tests: str, expected: list[str]) -> None:
-    assert defects(f"- **Exceptions:** There are none.\n{tests}\n") == expected
+def test_guarantees_doc_check_reports_a_missing_or_dead_link_to_a_test(cell: str, expected: list[str]) -> None:
+    assert defects(cell) == expected
 
 
-def test_guarantees_doc_check_reports_a_guarantee_with_an_empty_exceptions_entry() -> None:
-    assert defects("- **Exceptions:**\n- **Tests:** [`power-cut`](../../chaos/power-cut.yml)\n") == ["Exceptions"]
+@pytest.mark.parametrize("text", ["It holds.\n", "It holds.\n\n**Exceptions:**\n"])
+def test_guarantees_doc_check_reports_missing_or_empty_exceptions(text: str) -> None:
+    assert not has_exceptions(text)
