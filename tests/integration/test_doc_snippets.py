@@ -21,9 +21,7 @@ from tests.integration.toolchains import ROOT, tool
 pytestmark = pytest.mark.integration
 
 NOT_FOR_SHARED_NODES = (
-    "uv tool install --python 3.14 git+REPOSITORY_URL",
-    "git clone REPOSITORY_URL raftmq && cd raftmq",
-    "python3.14 -m venv .venv && . .venv/bin/activate && pip install .",
+    ". .venv/bin/activate",
     "raftmq init quickstart && cd quickstart && raftmq up --detach",
     "make demo",
     "make test",
@@ -93,7 +91,7 @@ async def test_readme_snippets_run_and_print_the_expected_output(cluster: LocalC
     quick_start, python = outputs
     assert quick_start.endswith("\nhello\n")
     assert set(quick_start.splitlines()) <= set(shown.splitlines())
-    assert python.endswith("0 b'customer-7' b'hello'\n1 b'customer-7' b'world'\n")
+    assert python == "packing Order(id='a-17', cents=499)\n"
 
 
 @pytest.mark.parametrize(("page", "counts"), [("kafka", [1]), ("rabbitmq", [1, 1]), ("sqs", [1])])
