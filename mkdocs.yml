@@ -114,6 +114,8 @@ nav:
       - docs/design/simulation.md
       - Tests of the deployment files: deploy/README.md
       - docs/design/extending.md
+      - docs/design/testing.md
+      - docs/design/releasing.md
       - CONTRIBUTING.md
       - SECURITY.md
 
