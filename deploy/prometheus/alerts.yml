@@ -156,7 +156,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An open transaction blocks consumers. Run 'raftmq transaction list --state open'."
-          runbook: docs/build/clients.md#transactions
+          runbook: docs/build/python.md#transactions
 
       - alert: RaftmqCertificateExpires
         expr: (raftmq_node_certificate_expires_seconds > 0) - time() < 14 * 86400

@@ -6,7 +6,7 @@ import re
 
 PAGES = (
     (r"tiered object", "docs/operate/tiered-storage.md#lost-objects"),
-    (r"^transaction:|are blocked at offset", "docs/build/clients.md#transactions"),
+    (r"^transaction:|are blocked at offset", "docs/build/python.md#transactions"),
     (r"^queue:.* \d[\d,]* dead letter", "docs/build/dead-letters.md"),
     (r"^queue:", "docs/operate/monitoring.md#stuck-queues"),
     (r"^group:", "docs/operate/troubleshooting.md#records-do-not-arrive"),
