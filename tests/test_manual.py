@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 import shlex
 import subprocess
@@ -11,9 +12,13 @@ from collections.abc import Iterator
 from dataclasses import fields
 from itertools import groupby, takewhile
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
+import raftmq.blocking
+import raftmq.client
+import raftmq.sim
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import loader, models
 from raftmq.server import main as server
@@ -67,6 +72,70 @@ def test_python_reference_has_signatures_inherited_methods_and_fields(generated:
     assert "### Producer.send\n\n```python\nasync def send(" in client
     assert "### GroupConsumer.batches\n" in client
     assert "| `offset: int` |" in generated["docs/reference/python/types.md"]
+
+
+ONLY_RAISE_ADVICE = {f"{kind}Consumer.{method}" for kind in ("", "Blocking") for method in ("run", "handled_by")}
+"""These exist only to tell the caller that a handler needs a consumer group."""
+
+
+def python_sections(generated: dict[str, str], *pages: str) -> dict[str, str]:
+    """Return the text of each section on these pages of the Python reference, by its heading."""
+    text = "".join(generated[f"docs/reference/python/{page}.md"] for page in pages)
+    _, *parts = re.split(r"^## (.+)$", text, flags=re.MULTILINE)
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def own_members(value: object) -> set[str]:
+    """Return the public attributes that raftmq's source gives a class."""
+    bases = (
+        [base for base in inspect.getmro(value) if base.__module__.startswith("raftmq.")]
+        if inspect.isclass(value)
+        else []
+    )
+    return {name for base in bases for name in vars(base) if not name.startswith("_")}
+
+
+@pytest.mark.parametrize(
+    ("module", "pages"),
+    [
+        (raftmq, ("client", "administration", "types")),
+        (raftmq.client, ("client", "administration", "types")),
+        (raftmq.blocking, ("blocking",)),
+        (raftmq.sim, ("simulator",)),
+    ],
+    ids=["raftmq", "client", "blocking", "sim"],
+)
+def test_python_reference_has_every_public_name_with_its_members(
+    generated: dict[str, str], module: ModuleType, pages: tuple[str, ...]
+) -> None:
+    sections = python_sections(generated, *pages)
+    names = set(module.__all__) - {"__version__", "blocking", "errors"}
+    assert names - set(sections) == set()
+    missing = [
+        f"{name}.{member}"
+        for name in sorted(names)
+        for member in own_members(getattr(module, name))
+        if not re.search(rf"^(### {name}\.{member}$|\| `{member}\b)", sections[name], re.MULTILINE)
+    ]
+    assert set(missing) <= ONLY_RAISE_ADVICE
+
+
+def test_error_reference_has_every_public_error_class(generated: dict[str, str]) -> None:
+    errors = {
+        name
+        for name, value in vars(raftmq.errors).items()
+        if inspect.isclass(value) and issubclass(value, raftmq.RaftmqError)
+    }
+    documented = re.findall(r"^`raftmq\.(\w+)` ", generated["docs/reference/errors.md"], re.MULTILINE)
+    assert {name for name in errors - set(documented) if not name.startswith("_")} <= set(
+        python_sections(generated, "types")
+    )
+
+
+def test_python_reference_has_the_types_that_only_signatures_name(generated: dict[str, str]) -> None:
+    sections = python_sections(generated, "types")
+    assert "type Duration = int | timedelta" in sections["Duration"]
+    assert "| `silent" in sections["Survey"]
 
 
 def test_the_readme_links_to_no_python_source() -> None:

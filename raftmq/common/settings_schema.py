@@ -27,6 +27,7 @@ from raftmq.common.durations import UNITS_MS
 from raftmq.errors import InvalidArgument
 
 Value = int | bool | str
+"""The value of a setting of a topic or queue group."""
 
 NUMBER_MAX = 2**62
 AGE_MAX_MS = 100 * 366 * 86_400_000

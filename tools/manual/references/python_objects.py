@@ -1,4 +1,4 @@
-"""Describes a Python class or function in Markdown.
+"""Describes a Python class, function, type alias or constant in Markdown.
 
 It reads the source, because Python keeps no docstrings of attributes, and its signatures differ between versions.
 """
@@ -6,23 +6,28 @@ It reads the source, because Python keeps no docstrings of attributes, and its s
 from __future__ import annotations
 
 import ast
-import inspect
-import sys
 from collections.abc import Iterator
-from functools import cache
 from itertools import pairwise
 from typing import Any
 
 from tools.manual.markdown import code_block, escape, paragraphs, table
+from tools.manual.references.python_names import Name, defined_name, parse_module
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 _WIDTH = 100
 
 
-def describe(value: Any) -> Iterator[str]:
-    """Yield the blocks of a function, or of a class with its own and its inherited public members."""
+def describe(name: Name) -> Iterator[str]:
+    """Yield the blocks that describe a name. Those of a class include its own and its inherited public members."""
+    yield f"## {name.name}"
+    for node, following in pairwise([*parse_module(name.module).body, ast.Pass()]):
+        if defined_name(node) == name.name and isinstance(node, ast.Assign | ast.AnnAssign | ast.TypeAlias):
+            if not isinstance(node.value, ast.Call):
+                yield code_block(ast.unparse(node), "python")
+            yield paragraphs(_docstring(following))
+            return
+    value = name.value
     definition = _definition(value)
-    yield f"## {value.__name__}"
     if isinstance(definition, Function):
         yield from _function(definition)
         return
@@ -40,18 +45,15 @@ def describe(value: Any) -> Iterator[str]:
 
 
 def _definition(value: Any) -> ast.ClassDef | Function:
-    found = [node for node in ast.walk(_module(value.__module__)) if isinstance(node, ast.ClassDef | Function)]
+    found = [node for node in ast.walk(parse_module(value.__module__)) if isinstance(node, ast.ClassDef | Function)]
     return next(node for node in found if node.name == value.__name__ and not _is_decorated(node, "overload"))
-
-
-@cache
-def _module(name: str) -> ast.Module:
-    return ast.parse(inspect.getsource(sys.modules[name]))
 
 
 def _add_members(body: list[ast.stmt], attributes: dict[str, tuple[str, str]], methods: dict[str, Function]) -> None:
     attributes.update(_attributes(body, prefix=""))
     for node in body:
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            _add_members(node.body, attributes, methods)
         if not isinstance(node, Function) or _is_decorated(node, "overload", f"{node.name}.setter"):
             continue
         if node.name == "__init__":
@@ -81,11 +83,15 @@ def _attributes(body: list[ast.stmt], prefix: str) -> Iterator[tuple[str, tuple[
             continue
         if value and not prefix and not isinstance(value, ast.Call):
             suffix += f" = {ast.unparse(value)}"
-        match following:
-            case ast.Expr(ast.Constant(str(docstring))):
-                yield name, (name + suffix, docstring)
-            case _:
-                yield name, (name + suffix, "")
+        yield name, (name + suffix, _docstring(following))
+
+
+def _docstring(following: ast.stmt) -> str:
+    """Return the docstring of an assignment, given the statement that follows it."""
+    match following:
+        case ast.Expr(ast.Constant(str(docstring))):
+            return docstring
+    return ""
 
 
 def _function(node: Function) -> Iterator[str]:
