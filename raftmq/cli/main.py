@@ -39,7 +39,7 @@ SECTIONS = {
         "policy": "Manage policies, which apply settings to all queues and exchanges whose names match a pattern.",
         "group": "Manage consumer groups and their offsets.",
         "transaction": "List, describe and abort transactions.",
-        "definitions": "Create the topics, queues, exchanges, users and ACLs that a file lists.",
+        "definitions": "Create or update the topics, queues, exchanges, users and ACLs that a file lists.",
         "apply": "Apply exactly the change that --dry-run previewed as a plan. Nothing is changed if the plan is out "
         "of date.",
     },

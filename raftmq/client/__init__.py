@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from raftmq.client.admin.access_rules import AccessKey, AccessRule, AccessRules, Users
 from raftmq.client.admin.cluster import Backups, Cluster, GivenUpDisk, GroupRecovery, RecoveryPlan
 from raftmq.client.admin.connections import ConnectionDescription, ConnectionList, Connections, ConsumerDescription
+from raftmq.client.admin.definitions import AppliedDefinition
 from raftmq.client.admin.exchanges import (
     BindingDescription,
     ExchangeDescription,
@@ -129,6 +130,7 @@ __all__ = [
     "Acks",
     "AddressMap",
     "Admin",
+    "AppliedDefinition",
     "Backups",
     "BatchReceipt",
     "BindingDescription",

@@ -1,18 +1,21 @@
-"""Compares the resources of a definitions file with a cluster, and creates those that are missing."""
+"""Compares the resources of a definitions file with a cluster, and creates or updates them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import replace
 from enum import Enum
 
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.settings_schema import Value
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.definitions.bulk_creation import create_in_bulk, create_topics
 from raftmq.definitions.inventory import Call, Inventory, list_existing_resources
 from raftmq.definitions.resources import Resource, identity_digest, with_only_acls
-from raftmq.errors import AlreadyExists, RaftmqError
+from raftmq.definitions.updates import find_changed_passwords, preview_update
+from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import plans_pb2
 
@@ -22,6 +25,9 @@ class ResourceState(Enum):
     MISSING = "missing"
     CREATED = "created"
     DIFFERENT = "different"
+    OUTDATED = "outdated"
+    """The resource differs, and would be updated without a dry run."""
+    UPDATED = "updated"
     FAILED = "failed"
     DELETED = "deleted"
     """The resource is missing, and stays so because the cluster has had it before."""
@@ -32,11 +38,13 @@ class Result:
     resource: Resource
     state: ResourceState
     detail: str = ""
-    """The differences, or the reason for the failure."""
+    """The differences, the changes, or the reason for the failure."""
     is_blocked: bool = False
     """Whether the resource is DIFFERENT because a conflict keeps it from being created."""
     error: RaftmqError | None = None
     """The error of the call that FAILED."""
+    deletes_messages: bool = False
+    """Whether creating or updating the resource may delete existing messages."""
 
     @property
     def is_new(self) -> bool:
@@ -56,6 +64,8 @@ async def apply_resources(
     resources: Sequence[Resource],
     *,
     dry_run: bool = False,
+    update: bool = False,
+    may_delete_messages: Callable[[Resource], bool] = lambda _: False,
     in_bulk: bool = False,
     inventory: Inventory | None = None,
     applied: Container[str] = (),
@@ -65,6 +75,8 @@ async def apply_resources(
     One failure does not stop the others, except that a policy is not created without those that precede it in its
     virtual host. They have a higher priority, and may exempt queues from its limits.
 
+    update: also change the resources that differ. One that cannot be changed as a whole stays DIFFERENT.
+    may_delete_messages: whether a resource may be created or updated although that deletes existing messages.
     in_bulk: compare all resources first, and then create them in batches, which is much faster. A failure then leaves
     the resources of later batches MISSING. A dry run in bulk also has the cluster validate the new topics.
     inventory: the cluster's resources, if the caller has already listed them.
@@ -74,6 +86,7 @@ async def apply_resources(
     """
     if inventory is None:
         inventory = await list_existing_resources(call, _kinds_to_list(resources))
+    changed_passwords = await find_changed_passwords(call, resources) if update else set()
     results = []
     new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
@@ -83,13 +96,19 @@ async def apply_resources(
         if result.state is ResourceState.MISSING and applied:
             result = _without_deleted_parts(resource, inventory, applied)
             resource = result.resource
-        if result.state is ResourceState.MISSING and kind == "policy" and (first := missing_policies.get(name)):
+        if kind == "user" and name in changed_passwords:
+            result = Result(resource, ResourceState.DIFFERENT, "the password differs")
+        if result.state is ResourceState.DIFFERENT and update:
+            # The cluster rejects a setting that names a topic or an exchange before that has been created.
+            awaited = {one.resource.identity[1] for one in results if one.is_new} if dry_run else set()
+            result = await _update(call, result, inventory, may_delete_messages(resource), awaited, dry_run=dry_run)
+        elif result.state is ResourceState.MISSING and kind == "policy" and (first := missing_policies.get(name)):
             result = Result(resource, first.state, f"{first.resource.title} must be created first", is_blocked=True)
         elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
-        elif result.state is ResourceState.MISSING and (failure := await _refuse_deletion(call, resource, inventory)):
-            result = failure
-        elif result.state is ResourceState.MISSING and not (dry_run or in_bulk):
+        elif result.state is ResourceState.MISSING:
+            result = await _check_for_deletion(call, resource, inventory, may_delete_messages(resource))
+        if result.state is ResourceState.MISSING and not (dry_run or in_bulk):
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
             else:
@@ -156,8 +175,10 @@ def _without_deleted_parts(resource: Resource, inventory: Inventory, applied: Co
     return Result(resource if new == missing else with_only_acls(resource, new), ResourceState.MISSING)
 
 
-async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory) -> Result | None:
-    """Return the result of a missing resource whose creation may delete existing messages, or else None."""
+async def _check_for_deletion(call: Call, resource: Resource, inventory: Inventory, may_delete: bool) -> Result:
+    """Return the result of a missing resource. It is no longer MISSING if creating it would delete existing messages
+    against the caller's will."""
+    missing = Result(resource, ResourceState.MISSING)
     kind, name, *rest = resource.identity
     change = plans_pb2.MakePlanRequest()
     if kind == "policy" and _has_topics(VirtualHost(str(name)), inventory):
@@ -168,21 +189,54 @@ async def _refuse_deletion(call: Call, resource: Resource, inventory: Inventory)
             plans_pb2.QueueGroupChange(topic=str(name), group=str(rest[0]), settings=settings)
         )
     else:
-        return None
+        return missing
     try:
         plan = (await call(rpc_methods.MAKE_PLAN, change)).plan
     except AlreadyExists:
-        return None
+        return missing
     except RaftmqError as error:
         return Result(resource, ResourceState.FAILED, f"cannot tell whether it deletes messages: {error}", error=error)
     if plan.removed_records:
         counted = " ".join(detail for detail in plan.details if "existing" in detail)
+        if may_delete:
+            return replace(missing, detail=counted, deletes_messages=True)
         command = "policy set" if kind == "policy" else "queue create"
         detail = f"it could delete messages, so create it with 'raftmq {command}'. {counted}"
         return Result(resource, ResourceState.DIFFERENT, detail, is_blocked=True)
     if plan.loses_data and not plan.HasField("removed_records"):
         return Result(resource, ResourceState.FAILED, "the messages that it could delete cannot be counted")
-    return None
+    return missing
+
+
+async def _update(
+    call: Call, differing: Result, inventory: Inventory, may_delete: bool, awaited: Container[object], *, dry_run: bool
+) -> Result:
+    """Update a resource that is DIFFERENT. A change that names one of the `awaited` resources is not previewed."""
+    resource = differing.resource
+
+    def refused(reason: str) -> Result:
+        return replace(differing, detail=f"{differing.detail}; {reason}")
+
+    if resource.conflict and (conflict := resource.conflict(inventory.keys() - {resource.identity})):
+        return refused(conflict)
+    changed = _changed_settings(resource, inventory)
+    if resource.kind == "group" and any(value in awaited for value in changed.values()):
+        return replace(differing, state=ResourceState.OUTDATED)
+    try:
+        update = await preview_update(call, resource, changed)
+        if update.deletes_messages and not may_delete:
+            return refused(f"the change could delete messages: {update.description}")
+        if not dry_run:
+            await update.apply(call)
+    except (InvalidArgument, PreconditionFailed) as error:
+        return refused(error.message)
+    except RaftmqError as error:
+        return Result(resource, ResourceState.FAILED, str(error), error=error)
+    state = ResourceState.OUTDATED if dry_run else ResourceState.UPDATED
+    # The plan of a policy names only what its queues lose.
+    lines = [differing.detail] if resource.kind not in ("topic", "group") else []
+    lines += [update.description] if update.description else []
+    return Result(resource, state, "; ".join(lines), deletes_messages=update.deletes_messages)
 
 
 def _has_topics(vhost: VirtualHost, inventory: Inventory) -> bool:
@@ -207,10 +261,13 @@ def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
         is_whole = all(part in inventory for part in resource.parts)
         return Result(resource, ResourceState.UNCHANGED if is_whole else ResourceState.MISSING)
     if (present := inventory.get(resource.identity)) is None:
-        return Result(resource, ResourceState.MISSING)
+        return Result(resource, ResourceState.UNCHANGED if resource.is_default else ResourceState.MISSING)
     differences = [
         f"{name} is {present[name]!r}, but the file says {value!r}"
-        for name, value in resource.settings.items()
-        if present[name] != value
+        for name, value in _changed_settings(resource, inventory).items()
     ]
     return Result(resource, ResourceState.DIFFERENT if differences else ResourceState.UNCHANGED, "; ".join(differences))
+
+
+def _changed_settings(resource: Resource, inventory: Inventory) -> dict[str, Value]:
+    return {name: value for name, value in resource.settings.items() if inventory[resource.identity][name] != value}

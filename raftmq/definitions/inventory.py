@@ -17,6 +17,8 @@ from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
 Inventory = dict[Identity, Mapping[str, Value]]
 """The resources of a cluster, with their settings."""
+DEFAULT_ADMINISTRATOR = "admin"
+"""The administrator in the configuration that ``raftmq init --tls`` writes, and so the likely one once ACLs are on."""
 
 
 class Call(Protocol):
@@ -44,7 +46,10 @@ async def list_existing_resources(call: Call, kinds: Set[str]) -> Inventory:
             for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
         }
     if "acls" in kinds:
-        for rule in (await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))).rules:
+        listed = await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(include_bindings=True))
+        for name in listed.administrators if listed.are_enforced else [DEFAULT_ADMINISTRATOR]:
+            inventory["administrator", name] = {}
+        for rule in listed.rules:
             inventory |= {identity: {} for identity in acl_identities(rule_from_proto(rule, "rules"))}
     if "topic" in kinds:
         for topic in (await call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
+from functools import partial
 from hashlib import blake2b
 from typing import Any, cast
 
+from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Rule, operation_names, rule_from_proto, rule_to_proto
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import Value
+from raftmq.definitions.passwords import Password
 from raftmq.v1 import admin_pb2, exchanges_pb2, rules_pb2
 
 Identity = tuple[object, ...]
@@ -31,6 +34,10 @@ class Resource:
     """The settings that the file states. Only these are compared with an existing resource."""
     conflict: Callable[[Collection[Identity]], str] | None = None
     """Returns why the resource must not be added to a cluster that has the given resources, or "" if it may be."""
+    password: Password | None = None
+    """A user's password, which only an update compares."""
+    is_default: bool = False
+    """Whether a cluster that lacks the resource behaves as it says, so that there is nothing to create."""
 
     @property
     def kind(self) -> str:
@@ -39,6 +46,8 @@ class Resource:
     @property
     def parts(self) -> Sequence[Identity]:
         """The identities of what can be deleted separately: each operation of ACLs, or else the whole resource."""
+        if self.is_default:
+            return []
         kind, *parts = self.identity
         return cast("list[Identity]", parts) if kind == "acls" else [self.identity]
 
@@ -50,6 +59,11 @@ def identity_digest(identity: Identity) -> str:
 
 def constant_request_factory(request: object) -> Callable[[], Any]:
     return lambda: request
+
+
+def user_resource(name: str, password: Password) -> Resource:
+    request = partial(password.set_user_request, name)
+    return Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, request, password=password)
 
 
 def acl_identities(rule: Rule) -> Iterator[Identity]:

@@ -213,7 +213,7 @@ def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512", "md5", "plain"])
 async def test_an_imported_password_works_and_its_hash_does_not(algorithm: str) -> None:
     exported = user("ann", "sé:c", algorithm)
-    verifiers = planned(users=[exported]).users["ann"].make_verifiers()
+    verifiers = planned(users=[exported]).users["ann"].password.make_verifiers()
     image = MetadataImage()
     for event in users.set_user(image, "ann", verifiers, b"s" * 32):
         image = image.replay(event)

@@ -177,7 +177,7 @@ def test_imported_streams_and_consistent_hash_exchanges_keep_their_arguments() -
 def test_blank_password_is_reported_and_not_imported(algorithm: str) -> None:
     definitions = Definitions.model_validate({"users": [user("ann", "", algorithm)]})
     access = access_plan_of(definitions, {"/": VirtualHost("/")}, all_users=True)
-    assert access.users["ann"].make_verifiers is None
+    assert access.users["ann"].password is None
     assert [[*names] for (_, why), names in access.changed.items() if "blank" in why] == [["ann"]]
 
 

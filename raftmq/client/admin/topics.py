@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Unpack
 
 from raftmq.client.admin.access_rules import RuleAdmin
+from raftmq.client.admin.definitions import DefinitionAdmin
 from raftmq.client.admin.queues import settings_to_proto
 from raftmq.client.admin.virtual_hosts import VirtualHostAdmin
 from raftmq.client.net import protobuf_conversion
@@ -91,8 +92,8 @@ def _create_topic_request(topic: NewTopic, validate_only: bool, timeout_ms: int)
     return request
 
 
-class Admin(RuleAdmin, VirtualHostAdmin):
-    """Manages topics, virtual hosts, quotas and ACLs, as ``client.admin``.
+class Admin(RuleAdmin, VirtualHostAdmin, DefinitionAdmin):
+    """Manages topics, virtual hosts, quotas, ACLs and definitions, as ``client.admin``.
 
     Reads are retried after any retriable error. Changes are retried only if they certainly were not applied.
     """

@@ -109,6 +109,7 @@ class BlockingAdmin(_BlockingApi[Admin]):
     alter_virtual_host = waited(Admin.alter_virtual_host)
     delete_virtual_host = waited(Admin.delete_virtual_host)
     list_virtual_hosts = waited(Admin.list_virtual_hosts)
+    apply_definitions = waited(Admin.apply_definitions)
     set_quota = waited(Admin.set_quota)
     delete_quota = waited(Admin.delete_quota)
     list_quotas = waited(Admin.list_quotas)

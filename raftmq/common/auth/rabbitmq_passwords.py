@@ -43,6 +43,11 @@ def matches(verifier: Verifier, password: str) -> bool:
     return scram.matches(replace(verifier, mechanism=_SCRAM), digest.hex())
 
 
+def is_derived_from(verifier: Verifier, password_hash: bytes) -> bool:
+    """Return whether an imported verifier was made from this decoded ``password_hash``."""
+    return scram.matches(replace(verifier, mechanism=_SCRAM), password_hash[SALT_BYTES:].hex())
+
+
 def is_hash_of(algorithm: str, password_hash: bytes, password: str) -> bool:
     """Return whether a decoded RabbitMQ ``password_hash`` is the hash of `password`, which is publicly known."""
     return password_hash[SALT_BYTES:] == _salted_password_hash(algorithm, password_hash, password)

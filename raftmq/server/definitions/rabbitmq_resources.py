@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, replace
 from functools import partial
+from os import PathLike
 from pathlib import Path
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import EVERYONE, Rule, rule_to_proto
-from raftmq.common.auth.scram import Verifier
-from raftmq.common.virtual_hosts import VirtualHost, local_name
+from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policies import PolicySet, validate_policy
@@ -25,6 +26,7 @@ from raftmq.definitions.resources import (
     exchange_settings,
     policy_settings,
     rules_among,
+    user_resource,
 )
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import binding_to_proto
@@ -39,14 +41,13 @@ from raftmq.server.definitions.rabbitmq.purge_permission import (
     without_purging,
 )
 from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources
-from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
+from raftmq.v1 import admin_pb2, exchanges_pb2, rules_pb2
 
 
-def load_any_format(file: Path, administrators: Collection[str], on_skipped: Callable[[str], None]) -> list[Resource]:
+def load_any_format(file: Path, on_skipped: Callable[[str], None]) -> list[Resource]:
     """Read a definitions file in raftmq's or RabbitMQ's format. Raises ConfigError.
 
-    `on_skipped` is called with a description of each part of a RabbitMQ file that is left out. A user who has
-    the name of one of the cluster's `administrators` is left out, unless it was an administrator in RabbitMQ too.
+    `on_skipped` is called with a description of each part of a RabbitMQ file that is left out or changed.
     """
     try:
         document = json.loads(file.read_bytes())
@@ -57,21 +58,37 @@ def load_any_format(file: Path, administrators: Collection[str], on_skipped: Cal
     if not isinstance(document, dict) or not any(isinstance(document.get(key), list) for key in keys):
         return load_resources(file)
     try:
-        definitions = export_schema.validate_definitions(document)
-        vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or ["/"]}
-        plans = plan_vhost_imports(definitions, vhosts)
-        access = access_plan_of(definitions, vhosts, all_users=True)
-        resources = [resource for plan in plans for resource in _topology_resources(plan)]
+        return export_resources(export_schema.validate_definitions(document), on_skipped)
     except ValueError as error:
         raise ConfigError(str(file), [str(error)]) from None
-    for name in [name for name in administrators if name in access.users and not access.users[name].is_administrator]:
-        access.left_out.add("users", "the name is that of an administrator in raftmq", name)
-        del access.users[name]
+
+
+def load_for_program(file: str | PathLike[str]) -> list[Resource]:
+    """Read a file like ``load_any_format``, with the errors and warnings of the Python client."""
+    skipped: list[str] = []
+    try:
+        resources = load_any_format(Path(file), skipped.append)
+    except ConfigError as error:
+        raise InvalidArgument(str(error), field="file") from None
+    for text in skipped:
+        warnings.warn(f"{file}: {text}", stacklevel=3)
+    return resources
+
+
+def export_resources(
+    definitions: export_schema.Definitions, on_skipped: Callable[[str], None], into: VirtualHost = DEFAULT_VHOST
+) -> list[Resource]:
+    """Return the resources of RabbitMQ's definitions. Those of a single virtual host, which they do not name, go `into`
+    the given one. Raises ValueError."""
+    vhosts = {name: VirtualHost(name) for name in definitions.vhost_names or [into.name]}
+    plans = plan_vhost_imports(definitions, vhosts)
+    access = access_plan_of(definitions, vhosts, all_users=True)
+    resources = [resource for plan in plans for resource in _topology_resources(plan)]
     parts: list[Plan | AccessPlan] = [*plans, access]
     reports = [remarks for part in parts for remarks in (part.left_out, part.changed)]
     for remarks in (*reports, skipped_global_definitions(definitions)):
-        for (what, why), names in remarks.items():
-            on_skipped(f"{what} {', '.join(names)}: {why}")
+        for line in remarks.lines():
+            on_skipped(line)
     return [*resources, *_user_and_acl_resources(access)]
 
 
@@ -148,32 +165,30 @@ def find_other_queue(plan: Plan, policies: Collection[PolicySet], existing: Coll
     return None
 
 
-def user_resource(name: str, user: PlannedUser, administrators: Collection[str] = ()) -> Resource:
-    """Return a user who has a password. It is not created if its name has more permissions in the cluster than the
-    import would give it, as the `administrators` have.
+def imported_user_resource(name: str, user: PlannedUser) -> Resource:
+    """Return a user who has a password. It does not get that password if its name has more permissions in the cluster
+    than the import would give it.
 
     RabbitMQ's administrators are exempt, because they were trusted with everything there.
     """
-    assert user.make_verifiers is not None
-    create = partial(_build_set_user_request, name, user.make_verifiers)
-    conflict = None if user.is_administrator else partial(_user_conflict, name, user, administrators)
-    return Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, create, conflict=conflict)
+    assert user.password is not None
+    conflict = None if user.is_administrator else partial(_user_conflict, name, user)
+    return replace(user_resource(name, user.password), conflict=conflict)
 
 
-def _user_conflict(
-    name: str, user: PlannedUser, administrators: Collection[str], existing: Collection[Identity]
-) -> str:
-    """Return an error message if a new user's name already has permissions that are not part of the import.
+def _user_conflict(name: str, user: PlannedUser, existing: Collection[Identity]) -> str:
+    """Return an error message if the name is an administrator's, or if a new user's name already has permissions that
+    are not part of the import.
 
     They may be meant for a client certificate with that name, and the imported password would gain them.
     """
-    if ("user", name) in existing:
-        return ""
     planned = frozenset(_planned_acls(user))
     allowed = (
         identity for identity in existing if identity[0] == "acl" and identity[2] == "allow" and identity not in planned
     )
-    if name in administrators or any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed):
+    if ("administrator", name) in existing or (
+        ("user", name) not in existing and any(isinstance(key, tuple) and key[0] == name for _, key, *_ in allowed)
+    ):
         return "the name already has other permissions in raftmq, which the imported password would gain"
     return ""
 
@@ -187,8 +202,8 @@ def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
     never apply without the deny rules. The permission to purge follows alone, because it may have to be left out.
     """
     for name, user in plan.users.items():
-        if user.make_verifiers is not None:
-            yield user_resource(name, user)
+        if user.password is not None:
+            yield imported_user_resource(name, user)
         rules = list(user.rules.values())
         basic = without_purging(rules)
         if basic:
@@ -206,12 +221,7 @@ def _acls_resource(title: str, rules: list[Rule], conflict: Callable[[Collection
 
 def _acl_conflict(name: str, user: PlannedUser, added: list[Rule], why: str, existing: Collection[Identity]) -> str:
     """Return why the user cannot be created, or `why` if the `added` rules would let it purge too much, or ""."""
-    may_conflict = user.make_verifiers is not None and not user.is_administrator
-    if may_conflict and (conflict := _user_conflict(name, user, (), existing)):
+    may_conflict = user.password is not None and not user.is_administrator
+    if may_conflict and (conflict := _user_conflict(name, user, existing)):
         return conflict
     return why if adds_alter_access(name, rules_among(existing, (name, EVERYONE)), added) else ""
-
-
-def _build_set_user_request(name: str, make_verifiers: Callable[[], tuple[Verifier, ...]]) -> access_pb2.SetUserRequest:
-    verifiers = [access_pb2.ScramVerifier(**asdict(verifier)) for verifier in make_verifiers()]
-    return access_pb2.SetUserRequest(name=name, verifiers=verifiers)

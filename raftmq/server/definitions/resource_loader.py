@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
-from raftmq.common.auth.scram import make_verifiers
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
-from raftmq.core.metadata.policy_definitions import QUORUM
+from raftmq.core.metadata.policy_definitions import CLASSIC
 from raftmq.core.metadata.validation import check_name
+from raftmq.definitions.passwords import Password
 from raftmq.definitions.resources import (
     Resource,
     acl_identities,
     binding_identity,
     constant_request_factory,
     exchange_settings,
+    user_resource,
 )
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
@@ -38,7 +38,7 @@ from raftmq.server.definitions.file_schema import (
     read_definitions,
 )
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+from raftmq.v1 import admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
 
 def load_resources(file: Path) -> list[Resource]:
@@ -62,7 +62,8 @@ def load_resources(file: Path) -> list[Resource]:
         for name, topic in topics.items()
     }
     for name, vhost in definitions.vhosts.items():
-        add(f"vhosts.{name}", vhost_resources(name, vhost.default_queue_type))
+        stated = vhost.default_queue_type if "default_queue_type" in vhost.model_fields_set else ""
+        add(f"vhosts.{name}", vhost_resources(name, stated))
     queue_type = definitions.vhosts.get("/", VhostDefinition()).default_queue_type
     for name, user in definitions.users.items():
         add(f"users.{name}", _user_resources(name, user))
@@ -94,13 +95,13 @@ def _sort_by_dependencies(dependencies: Mapping[str, list[str]], file: Path) -> 
 
 
 def vhost_resources(name: str, default_queue_type: str) -> Iterator[Resource]:
-    """Yield a virtual host and its default queue type. The type "classic" needs no setting."""
+    """Yield a virtual host and its default queue type unless that is empty."""
     if name != "/":
         creation = admin_pb2.CreateVirtualHostRequest(name=name)
         yield Resource(
             f"virtual host {name}", ("vhost", name), rpc_methods.CREATE_VIRTUAL_HOST, constant_request_factory(creation)
         )
-    if default_queue_type == QUORUM:
+    if default_queue_type:
         yield Resource(
             f"default queue type of virtual host {name}",
             ("default queue type", name),
@@ -109,21 +110,13 @@ def vhost_resources(name: str, default_queue_type: str) -> Iterator[Resource]:
                 admin_pb2.AlterVirtualHostRequest(name=name, default_queue_type=default_queue_type)
             ),
             {"default_queue_type": default_queue_type},
+            is_default=default_queue_type == CLASSIC,
         )
 
 
 def _user_resources(name: str, user: UserDefinition) -> Iterator[Resource]:
     users.check_name(name, "name")
-    yield Resource(
-        f"user {name}", ("user", name), rpc_methods.SET_USER, partial(_build_set_user_request, name, user.password())
-    )
-
-
-def _build_set_user_request(name: str, password: str) -> access_pb2.SetUserRequest:
-    request = access_pb2.SetUserRequest(name=name)
-    for verifier in make_verifiers(password):
-        request.verifiers.add(**asdict(verifier))
-    return request
+    yield user_resource(name, Password(user.password()))
 
 
 def _acl_resources(acl: AclDefinition) -> Iterator[Resource]:

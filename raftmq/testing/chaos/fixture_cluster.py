@@ -10,11 +10,9 @@ from typing import Any, Self
 
 from rich.console import Console
 
-from raftmq.client.admin.rpc_caller import RpcCaller
 from raftmq.client.blocking.loop_thread import LoopThread
-from raftmq.definitions.apply import apply_resources, raise_first_error
 from raftmq.errors import RaftmqError
-from raftmq.server.definitions.resource_loader import load_resources
+from raftmq.server.definitions.rabbitmq_resources import load_for_program
 from raftmq.testing.chaos import faults, proxies
 from raftmq.testing.chaos.cluster_reset import delete_what_applications_create, describe_contents
 from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cluster
@@ -96,10 +94,10 @@ class ScriptedCluster:
         """The SQS and SNS endpoint of each node, in the order of `nodes`."""
         return self.environment["RAFTMQ_SQS_ENDPOINTS"].split(",")
 
-    def apply(self, definitions: str | PathLike[str]) -> None:
-        """Create what a definitions file lists, as ``raftmq definitions apply`` does."""
-        call = RpcCaller(self._run_context.admin._router).call
-        raise_first_error(self._thread.run(apply_resources(call, load_resources(Path(definitions)))))
+    def apply(self, definitions: str | PathLike[str], *, update: bool = False) -> None:
+        """Create what a definitions file lists. With `update`, change what differs, even if that deletes messages."""
+        admin = self._run_context.admin.admin
+        self._thread.run(admin.apply_definitions(load_for_program(definitions), update=update, allow_deletion=update))
 
     def leader(self, topic: str, partition: int = 0) -> int:
         """Return the node that leads a partition. If an election is in progress, wait for it."""

@@ -47,7 +47,7 @@ def on_leader(cluster: FrontEndCluster, work: Any) -> Any:
 
 def states(cluster: FrontEndCluster, folder: Path, export: dict[str, Any], call: Call, **options: bool) -> list[str]:
     (file := folder / "export.json").write_text(json.dumps(export))
-    resources = load_any_format(file, [], lambda _: None)
+    resources = load_any_format(file, lambda _: None)
     return [result.state.value for result in on_leader(cluster, apply_resources(call, resources, **options))]
 
 

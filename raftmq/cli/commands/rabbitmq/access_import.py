@@ -12,11 +12,8 @@ from raftmq.definitions.apply import raise_first_error
 from raftmq.errors import PermissionDenied, PreconditionFailed
 from raftmq.server.definitions.rabbitmq.access_plan import AccessPlan
 from raftmq.server.definitions.rabbitmq.purge_permission import drop_unsafe_purge_rules
-from raftmq.server.definitions.rabbitmq_resources import user_resource
+from raftmq.server.definitions.rabbitmq_resources import imported_user_resource
 from raftmq.server.definitions.resource_loader import acl_resource
-
-DEFAULT_ADMINISTRATOR = "admin"
-"""The administrator in the configuration that ``raftmq init --tls`` writes."""
 
 
 async def import_access(run: ImportRun, plan: AccessPlan) -> None:
@@ -36,9 +33,8 @@ async def _import_users_and_rules(run: ImportRun, plan: AccessPlan) -> None:
     inventory = await run.list_existing("user", "acls")
     present = await run.client.admin.list_rules()
     drop_unsafe_purge_rules(plan, map(to_rule, present.rules))
-    administrators = present.administrators if present.are_enforced else [DEFAULT_ADMINISTRATOR]
     users = dict(plan.users)
-    logins = {name: user_resource(name, user, administrators) for name, user in users.items() if user.make_verifiers}
+    logins = {name: imported_user_resource(name, user) for name, user in users.items() if user.password}
     results = await run.apply(logins.values(), inventory)
     for name, result in zip(logins, results, strict=True):
         if result.is_blocked:

@@ -15,16 +15,15 @@ import base64
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import partial
 
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.acl_rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.common.auth.principals import user_name_problem
-from raftmq.common.auth.scram import Verifier, make_verifiers
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.users import check_name
+from raftmq.definitions.passwords import Password
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions, Permission, TopicPermission, User
@@ -59,11 +58,9 @@ _ESCAPE = re.compile(r"_x([0-9a-f]+_|[0-9a-f]*$)")
 
 @dataclass
 class PlannedUser:
-    """A RabbitMQ user to import, with its ACL rules. `make_verifiers` derives the stored password hashes, which takes
-    some milliseconds. It is None if the user has no password.
-    """
+    """A RabbitMQ user to import, with its ACL rules."""
 
-    make_verifiers: Callable[[], tuple[Verifier, ...]] | None = field(default=None, repr=False)
+    password: Password | None = None
     is_administrator: bool = False
     """Whether the user has RabbitMQ's tag "administrator", and could therefore give itself any permission there."""
     rules: dict[tuple[Resource, str], Rule] = field(default_factory=dict)
@@ -124,16 +121,16 @@ class _AccessPlanner:
     def _plan_user(self, user: User) -> None:
         plan = self._plan
         try:
-            make = _password_verifier_factory(user)
+            password = _password_of(user)
         except (ValueError, InvalidArgument) as error:
             plan.left_out.add("users", str(error), user.name)
             return
-        plan.users[user.name] = PlannedUser(make, "administrator" in user.tags)
+        plan.users[user.name] = PlannedUser(password, "administrator" in user.tags)
         plan.left_out.add_unused_keys(user, f"user {user.name}")
-        if make is None and (user.password_hash or user.password == ""):
+        if password is None and (user.password_hash or user.password == ""):
             why = "their password is blank, so they cannot log in with a password and need a client certificate"
             plan.changed.add("users", why, user.name)
-        elif make is None:
+        elif password is None:
             plan.changed.add("users", "they have no password in the file, so they need a client certificate", user.name)
         elif user.name == _GUEST:
             plan.changed.add("users", "RabbitMQ may limit this user to localhost, but raftmq does not", user.name)
@@ -251,8 +248,8 @@ def _has_identical_patterns(permission: Permission) -> bool:
     return is_same and not compile_matcher(permission.write)(DEFAULT_EXCHANGE)
 
 
-def _password_verifier_factory(user: User) -> Callable[[], tuple[Verifier, ...]] | None:
-    """Return a function that derives a user's password verifiers (salted hashes), or None if there is no password.
+def _password_of(user: User) -> Password | None:
+    """Return a user's password, or None if there is none.
 
     A blank password counts as none: RabbitMQ stores its hash, but never accepts it.
 
@@ -268,10 +265,10 @@ def _password_verifier_factory(user: User) -> Callable[[], tuple[Verifier, ...]]
     if user.password_hash:
         algorithm, password_hash = _decoded_hash(user)
         is_default = rabbitmq_passwords.is_hash_of(algorithm, password_hash, _GUEST)
-        make = partial(rabbitmq_passwords.make_verifiers, algorithm, password_hash)
+        password = Password(algorithm=algorithm, salted_hash=password_hash)
     elif isinstance(user.password, str):
         is_default = user.password == _GUEST
-        make = partial(make_verifiers, user.password)
+        password = Password(user.password)
     else:
         raise ValueError("the password must be a string")
     if user.name == _GUEST and is_default:
@@ -279,7 +276,7 @@ def _password_verifier_factory(user: User) -> Callable[[], tuple[Verifier, ...]]
             "RabbitMQ accepts its default login guest/guest only from localhost, and raftmq has no such limit: "
             "give the user another password to import it"
         )
-    return make
+    return password
 
 
 def _decoded_hash(user: User) -> tuple[str, bytes]:

@@ -73,6 +73,9 @@ class Remarks(dict[tuple[str, str], dict[str, None]]):
         if names:
             self.setdefault((what, why), {}).update(dict.fromkeys(names))
 
+    def lines(self) -> list[str]:
+        return [f"{what} {', '.join(names)}: {why}" for (what, why), names in self.items()]
+
     def add_unused_keys(self, item: ExportSection, title: str) -> None:
         self.add("keys", NO_EQUAL, *(f"{key} of {title}" for key in item.unused_keys()))
 
