@@ -2,45 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import json
-import ssl
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
-import aiohttp
 import pytest
 import pytest_asyncio
 from pamqp.commands import Basic, Queue
-from yarl import URL
 
-from raftmq.cli.local_cluster import LocalCluster
-from raftmq.common.ids import NodeId
-from raftmq.config import load
 from raftmq.server.definitions.rabbitmq.export_schema import validate_definitions
 from raftmq.server.definitions.rabbitmq.import_plan import plan_vhost_import
-from tests.integration.clusters import end, free_ports
-from tests.integration.workload import until_logged
 from tests.protocols.amqp.client import dialled, rejection
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
-from tests.support.cli.subprocesses import run
+from tests.support.integration.management_api import Node, secured_node
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
-CONFIGURATION = """
-cluster: shop
-tls:
-console: false
-definitions: export.json
-permissions: {{administrators: [root, admin]}}
-limits: {{free_space_bytes: 0}}
-nodes:
-  - {{id: 1, host: 127.0.0.1, client_port: {}, peer_port: {}, http_port: {}, data: n1,
-     listeners: {{apps: {{amqp_port: {}, tls: false, allow_plain_text_passwords: true}}}}}}
-"""
 EXPORT = {
     "vhosts": [{"name": "/", "default_queue_type": "classic"}, {"name": "live", "default_queue_type": "quorum"}],
     "users": [user("root", "root") | {"tags": ["administrator"]}, user("ann", "ann"), user("admin", "admin")],
@@ -62,44 +39,10 @@ EXPORT = {
 KEDA = "queues/%2F?page=1&use_regex=true&pagination=false&name={}&page_size={}"
 
 
-@dataclass
-class Node:
-    http_port: int
-    amqp_port: int
-    tls: ssl.SSLContext
-
-    async def request(self, path: str, login: str = "root:root", method: str = "GET") -> tuple[int, Any]:
-        url = URL(f"https://127.0.0.1:{self.http_port}/api/{path}", encoded=True)
-        headers = {"Authorization": f"Basic {base64.b64encode(login.encode()).decode()}"} if login else {}
-        async with aiohttp.ClientSession() as session:
-            response = await session.request(method, url, headers=headers, ssl=self.tls)
-            return response.status, await response.json()
-
-    async def get(self, path: str, login: str = "root:root") -> Any:
-        status, body = await self.request(path, login)
-        assert status == 200, body
-        return body
-
-
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
-    folder: Path = tmp_path_factory.mktemp("management")
-    *_, http_port, amqp_port = ports = free_ports(4)
-    (file := folder / "cluster.yml").write_text(CONFIGURATION.format(*ports))
-    (folder / "export.json").write_text(json.dumps(EXPORT))
-    await run(folder, "certs", "create")
-    cluster = LocalCluster(load(file), config_file=file)
-    found = Node(
-        http_port, amqp_port, ssl.create_default_context(cafile=cluster.config.node(NodeId(1)).tls_files.roots)
-    )
-
-    try:
-        await cluster.start_all()
-        await cluster.wait_ready()
-        await until_logged(cluster, NodeId(1), lambda log: "definitions applied" in log)
+    async with secured_node(tmp_path_factory.mktemp("management"), EXPORT, console=False) as found:
         yield found
-    finally:
-        await end(cluster)
 
 
 async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> None:
@@ -116,6 +59,7 @@ async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> N
         assert (await node.get(KEDA.format("work", 2)))["page_count"] == 2
         assert (await node.get("queues?columns=name&sort=messages&sort_reverse=true"))[0] == {"name": "work.a/b"}
         overview = await node.get("overview")
+        assert (overview["object_totals"]["channels"], overview["churn_rates"]["queue_created"]) == (1, 0)
         assert (overview["queue_totals"]["messages"], overview["object_totals"]["queues"]) == (3, 6)
         assert [(one["user"], one["vhost"]) for one in await node.get("vhosts/%2F/connections")] == [("root", "/")]
         assert await node.get("vhosts/live/connections") == []
@@ -241,6 +185,7 @@ async def test_management_api_exports_the_imported_rabbitmq_definitions_except_f
         ("parameters/operator_policy/%2F/cap", 200),
         ("users/nobody/permissions", 404),
         ("permissions/live/ann", 404),
+        ("queues/detailed", 200),
         ("vhost-limits", 200),
         ("shovels", 404),
         ("federation-links/%2F", 404),
@@ -256,6 +201,6 @@ async def test_management_api_paths_return_the_expected_http_status(node: Node, 
     assert (await node.request(path))[0] == status
 
 
-async def test_management_api_is_read_only(node: Node) -> None:
+async def test_management_api_is_read_only_without_the_console(node: Node) -> None:
     assert (await node.request("queues/%2F/secret", method="DELETE"))[0] == 405
     assert (await node.get("queues/%2F/secret"))["name"] == "secret"

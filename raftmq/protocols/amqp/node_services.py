@@ -41,7 +41,7 @@ class AmqpNode:
         self.context = context
         self._on_access_change = on_access_change
         # The parts call each other in cycles, so a hook of a part that is built later is looked up when it is called.
-        directory = TransientQueueDirectory(
+        self.directory = directory = TransientQueueDirectory(
             context.cluster.node_id,
             on_own=lambda fact: self.gossip.announce(fact),
             on_others=lambda queue: self.queues.on_remote_change(queue),

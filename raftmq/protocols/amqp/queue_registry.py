@@ -137,6 +137,11 @@ class Queues:
         queue = self.in_memory.get(key) or self._directory.home(key)
         return queue is not None and queue.declared.is_durable and not is_generated_name(key)
 
+    def transient_declaration(self, key: str) -> Declaration | None:
+        """Return the declaration of a transient queue on any node, unless its name is generated and so a secret."""
+        queue = None if is_generated_name(key) else self.in_memory.get(key) or self._directory.home(key)
+        return None if queue is None else queue.declared.original
+
     def holding_topic(self, key: str) -> Topic | None:
         """Return the topic `key` if it holds a virtual host's delayed messages."""
         topic = self.target(key) if local_name(key) == HOLDING_QUEUE.name else None

@@ -25,7 +25,7 @@ class AmqpFrontEnd(FrontEnd):
         self._rejected_connections: ConnectionRegistry[AmqpConnection] = ConnectionRegistry("amqp", spare)
         self.node = AmqpNode(context, on_access_change=self._reauthorize)
 
-    def accept(self) -> asyncio.BaseProtocol:
+    def accept(self) -> AmqpConnection:
         return AmqpConnection(self.node, self.connections, self._rejected_connections)
 
     def _reauthorize(self) -> None:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from urllib.parse import urlsplit
 
 from aiohttp import web
 from google.protobuf import json_format
@@ -14,17 +13,17 @@ from google.protobuf.message import Message
 
 from raftmq.common.auth.principals import Caller
 from raftmq.common.rpc import AnyMethod
-from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
+from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, RaftmqError, Unimplemented
 from raftmq.node.broker import CallDispatcher
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.client_context import ClientContext
-from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe.authentication import authenticate_request
+from raftmq.server.observe.cross_site import JSON, reject_cross_site
 from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
 from raftmq.server.observe.host_names import HostNames
-from raftmq.server.observe.http import BODY_BYTES_MAX, read_body
+from raftmq.server.observe.http import reserved_body
 from raftmq.server.observe.node_components import NodeParts
 
 CALL_MS = 30_000
@@ -33,7 +32,6 @@ ITEMS_MAX = 200_000
 """The maximum number of commas in a request. A record has about four, so 4 MiB of 64-byte records stay below it."""
 SHORT_BYTES = 16 * 1024
 """Longer requests are parsed in a thread, because protobuf parses JSON in Python and takes seconds per megabyte."""
-JSON = "application/json"
 BRIEF = "return=minimal"
 """The ``Prefer`` header (RFC 7240) of a client that reads a missing field as 0, false or empty."""
 STATUS = {
@@ -54,7 +52,7 @@ class Gateway:
         self._node_parts = observed
         # With one thread, long requests delay only each other and not the node's other work.
         self._json_parser_pool = ThreadPoolExecutor(1, thread_name_prefix="raftmq-json")
-        self._host_names = HostNames(observed)
+        self._own_names = HostNames(observed) if observed.config.cluster.permissions is None else None
 
     def calls(self) -> CallDispatcher:
         """Return the dispatcher that executes broker calls on this node, or raise NotReady while the node is
@@ -77,7 +75,7 @@ class Gateway:
 
         async def answer(request: web.Request) -> web.Response:
             try:
-                self._check_origin(request)
+                reject_cross_site(request, self._own_names)
                 return await page(request)
             except RaftmqError as error:
                 answered = error_response(error)
@@ -103,15 +101,7 @@ class Gateway:
         return await flow.run(self._call_rpc_method(request, client, entry.method), work_class_of(entry.method))
 
     async def _call_rpc_method(self, request: web.Request, client: ClientContext, method: AnyMethod) -> web.Response:
-        budget = client.node.budget
-        budget.check(request.content_length or 0)
-        with Reservation(budget, Purpose.REQUESTS) as memory:
-
-            def take(size: int) -> None:
-                budget.check(size)
-                memory.resize(memory.size + size)
-
-            body = await read_body(request, BODY_BYTES_MAX, take)
+        async with reserved_body(request, client.node.budget) as body:
             message = await self._parse_body(body, method.request())
             response = await client.call(method, message, CALL_MS)
         # Programs get every field. The console polls often, and knows the default of a missing field.
@@ -132,35 +122,6 @@ class Gateway:
         return await asyncio.get_running_loop().run_in_executor(
             self._json_parser_pool, _parse_json_to_proto, body, message
         )
-
-    def _check_origin(self, request: web.Request) -> None:
-        """Raise PermissionDenied for a request that another site has made a browser send.
-
-        A page of another site can send a request here, with the user's session or from the user's machine. It cannot
-        use this content type without a CORS preflight, which is never granted, and the browser names the page's site.
-        In a cluster without authentication, a site could also point its own name at this machine (DNS rebinding), so
-        the host name must be one of this node's.
-
-        Behind a proxy, the page has the proxy's name. Over HTTPS, a browser talks only to a server with a certificate
-        for that name, so a same-origin HTTPS request cannot come from DNS rebinding.
-        """
-        if request.method == "POST" and request.content_type != JSON:
-            raise InvalidArgument(f"must be {JSON}", field="Content-Type")
-        origin = urlsplit(request.headers.get("Origin", ""))
-        site = request.headers.get("Sec-Fetch-Site", "none")
-        if site not in ("same-origin", "none"):
-            raise PermissionDenied("cross-site requests are not allowed")
-        if site == "same-origin" and origin.scheme == "https":
-            return
-        if origin.geturl() and origin.netloc != request.host:
-            raise PermissionDenied(
-                "cross-site requests are not allowed. If the console is behind a proxy, serve it over "
-                "https, or forward the original Host header (nginx: proxy_set_header Host $http_host)"
-            )
-        if self._node_parts.config.cluster.permissions is None and not self._host_names.is_own(request.host):
-            raise PermissionDenied(
-                f"{request.host[:100]!r} is not a host name of this node: use its address, or https through a proxy"
-            )
 
 
 def _parse_json_to_proto(body: bytes, message: Message) -> Message:

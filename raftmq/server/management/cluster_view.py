@@ -14,6 +14,7 @@ from raftmq.errors import NotFound
 from raftmq.node.client_context import ClientContext
 from raftmq.node.io_interfaces import DiskSpaceLevel
 from raftmq.node.wiring import NodeCore
+from raftmq.protocols.amqp.server import AmqpFrontEnd
 from raftmq.server.observe.node_components import NodeParts
 
 Row = dict[str, Any]
@@ -42,6 +43,14 @@ class ClusterView:
     vhosts: Mapping[str, VirtualHost]
     """The virtual hosts that the request covers and the caller may use, keyed by their prefix."""
     query: Mapping[str, str]
+    body: bytes = b""
+    address: object = None
+    """The peer address of the request's socket."""
+
+    @property
+    def amqp(self) -> AmqpFrontEnd:
+        assert self.parts.amqp is not None, "only a cluster with an AMQP port serves this API"
+        return self.parts.amqp
 
     @property
     def vhost(self) -> VirtualHost:

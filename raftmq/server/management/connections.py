@@ -9,7 +9,8 @@ from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
-from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnectionsRequest
+from raftmq.server.management.write_requests import Reply
+from raftmq.v1.connections_pb2 import Channel, CloseConnectionRequest, Connection, Consumer, ListConnectionsRequest
 
 
 async def _fetch_amqp_connections(view: ClusterView) -> list[Connection]:
@@ -32,6 +33,19 @@ async def _fetch_channels(view: ClusterView) -> list[tuple[Row, Channel]]:
         async for connection in iterate_with_pauses(await _fetch_amqp_connections(view))
     ]
     return [(row, channel) for row, channels in rows for channel in channels]
+
+
+async def close_connection(view: ClusterView, name: str) -> Reply:
+    found = [
+        {"id": one.id} for one in await _fetch_amqp_connections(view) if _connection_row(view, one)["name"] == name
+    ]
+    request = CloseConnectionRequest(id=require_one(found, "connection")["id"], reason="closed via the management API")
+    await view.client.call(rpc_methods.CLOSE_CONNECTION, request)
+    return Reply()
+
+
+async def count_channels(view: ClusterView) -> int:
+    return sum(len(connection.channels) for connection in await _fetch_amqp_connections(view))
 
 
 async def connection_rows(view: ClusterView) -> list[Row]:

@@ -2,7 +2,7 @@
 
 Every topic with a queue group is listed once: with the counts of its AMQP clients if it has any, and otherwise with
 those of the group that has the most messages. A stream is listed with its retained messages. Of the transient queues,
-the broker reports the 1,000 fullest, without their arguments and unacknowledged messages.
+the broker reports the 1,000 fullest, without their unacknowledged messages.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from operator import itemgetter
 
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
+from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, queue_type
@@ -95,7 +96,7 @@ async def _stream_rows(view: ClusterView, topic: str) -> list[Row]:
         request = monitoring_pb2.ListTopicActivityRequest(topics=keys[start : start + ROWS_MAX], limit=ROWS_MAX)
         response = await view.client.call(rpc_methods.LIST_TOPIC_ACTIVITY, request)
         async for stream in iterate_with_pauses(response.topics):
-            consumers = 0 if view.parts.amqp is None else view.parts.amqp.node.queues.consumers(stream.topic)
+            consumers = view.amqp.node.queues.consumers(stream.topic)
             counts = (
                 _message_count_fields(stream.records, 0, consumers) if stream.counted_partitions else {"state": DOWN}
             )
@@ -137,16 +138,21 @@ def _durable_row(
     view: ClusterView, topic: TopicRecord, group: monitoring_pb2.QueueActivity, silent: Collection[int]
 ) -> Row:
     row = _declaration_fields(view, topic)
+    if row["type"] == QUORUM and (record := queue_groups.find(view.image, topic.topic_id, group.group)) is not None:
+        row["delivery_limit"] = record.settings.deliveries_max - 1 if record.settings.deliveries_max else "unlimited"
     leaders = [view.core.replicas.leader_of(partition.group) for partition in topic.partitions]
     if any(leader is None or leader[0] in silent for leader in leaders):
         return row | {"state": DOWN}
     rates = {"publish_details": {"rate": group.published_per_s}, "ack_details": {"rate": group.acknowledged_per_s}}
     # Deliveries have no rate of their own. KEDA reads it as the speed of the consumers.
     rates["deliver_get_details"] = rates["ack_details"]
-    return row | _message_count_fields(_ready(group), group.leased, group.consumers) | {"message_stats": rates}
+    # The queue group also counts a node that has only served ``basic.get``, and several consumers of a node as one.
+    consumers = view.amqp.node.queues.consumers(topic.name) if group.group == AMQP else group.consumers
+    return row | _message_count_fields(_ready(group), group.leased, consumers) | {"message_stats": rates}
 
 
 def _transient_row(view: ClusterView, vhost: VirtualHost, queue: queue_pb2.TemporaryQueue) -> Row:
+    declared = view.amqp.node.queues.transient_declaration(vhost.broker_name(queue.name))
     return {
         "name": queue.name,
         "vhost": vhost.name,
@@ -154,7 +160,7 @@ def _transient_row(view: ClusterView, vhost: VirtualHost, queue: queue_pb2.Tempo
         "durable": False,
         "auto_delete": queue.auto_delete,
         "exclusive": queue.exclusive,
-        "arguments": {},
+        "arguments": {} if declared is None else dict(declared.arguments),
         "node": view.node_name(queue.node_id),
         "message_bytes_ready": queue.ready_bytes,
         **_message_count_fields(queue.ready, 0, queue.consumers),

@@ -1,42 +1,29 @@
-"""Maps the paths of RabbitMQ's management API to their handlers, and authenticates each request.
-
-A request is authenticated like any other on the HTTP port, and calls the broker as its user. Without TLS and ACLs,
-the host name is checked to prevent DNS rebinding. Unlike the console, this API also accepts private names, because
-tools in Kubernetes use the name of a service.
-"""
+"""Maps the methods and paths of RabbitMQ's management API to their handlers."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from http import HTTPStatus
-from urllib.parse import unquote
 
-from aiohttp import web
-
-from raftmq.common import rpc_methods
-from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
-from raftmq.errors import NotFound, NotReady, PermissionDenied, RaftmqError
-from raftmq.node.broker.security.quotas import client_name_for_host
-from raftmq.node.client_context import ClientContext
-from raftmq.node.scheduling.scheduler import Flow
-from raftmq.server.console.gateway import JSON, STATUS
-from raftmq.server.management import connections, health, queues, status, topology, users
-from raftmq.server.management.cluster_view import ApiError, ClusterView, Row, require_one
-from raftmq.server.management.pagination import encode_json, select_columns, sort_and_paginate
-from raftmq.server.observe.authentication import authenticate_request
-from raftmq.server.observe.endpoints import ASK_TO_SIGN_IN, NO_STORE
-from raftmq.server.observe.host_names import HostNames, is_private
-from raftmq.server.observe.node_components import NodeParts
-from raftmq.v1 import admin_pb2
+from raftmq.server.management import (
+    connections,
+    definition_writes,
+    health,
+    messages,
+    queues,
+    status,
+    topology,
+    topology_writes,
+    users,
+)
+from raftmq.server.management.cluster_view import ClusterView, Row, require_one
+from raftmq.server.management.pagination import sort_and_paginate
 
 Rows = Callable[[ClusterView], Awaitable[list[Row]]]
 Handler = Callable[..., Awaitable[object]]
-"""A function of a `ClusterView` and the names in the path."""
-
-_ERRORS = {400: "bad_request", 401: "not_authorized", 403: "not_authorized", 404: "Object Not Found"}
+"""A function of a `ClusterView` and the names in the path. That of a write returns a ``Reply``."""
 
 
 def _matching_rows(rows: list[Row], fields: tuple[str, ...], names: tuple[str, ...], **fixed: str) -> list[Row]:
@@ -101,8 +88,15 @@ _LISTS: Mapping[str, Handler] = {
     "operator-policies": _list_handler(_OPERATOR_POLICIES),
     "consumers": _list_handler(connections.consumer_rows),
 }
-ROUTES: Mapping[str, Handler] = {
+
+
+def _binding_routes(handler: Handler, rest: str = "") -> dict[str, Handler]:
+    return {f"bindings/VHOST/e/NAME/{kind[0]}/NAME{rest}": partial(handler, kind) for kind in ("queue", "exchange")}
+
+
+_READS: Mapping[str, Handler] = {
     **_LISTS,
+    "queues/detailed": queues.list_queues,
     **{f"{path}/VHOST": handler for path, handler in _LISTS.items()},
     "definitions": topology.definitions,
     "definitions/VHOST": topology.export_vhost_definitions,
@@ -141,6 +135,7 @@ ROUTES: Mapping[str, Handler] = {
     "exchanges/VHOST/NAME/bindings/destination": _list_handler(_BINDINGS, "destination", destination_type="exchange"),
     "bindings/VHOST/e/NAME/q/NAME": _list_handler(_BINDINGS, "source", "destination", destination_type="queue"),
     "bindings/VHOST/e/NAME/e/NAME": _list_handler(_BINDINGS, "source", "destination", destination_type="exchange"),
+    **_binding_routes(topology_writes.find_binding, "/NAME"),
     "policies/VHOST/NAME": _single_object_handler(topology.policy_rows, "policy"),
     "operator-policies/VHOST/NAME": _single_object_handler(_OPERATOR_POLICIES, "operator policy"),
     "aliveness-test/VHOST": health.check_aliveness,
@@ -155,94 +150,60 @@ ROUTES: Mapping[str, Handler] = {
     "health/checks/protocol-listener/NAME": health.check_protocol_listener,
     "health/checks/certificate-expiration/NAME/NAME": health.check_certificate_expiration,
 }
-"""The handlers by their path below /api. VHOST and NAME stand for one percent-encoded segment."""
+ROUTES: Mapping[str, Mapping[str, Handler]] = {
+    "GET": _READS,
+    "PUT": {
+        "vhosts/NAME": definition_writes.put_vhost,
+        "users/NAME": definition_writes.put_user,
+        "permissions/VHOST/NAME": definition_writes.put_permission,
+        "policies/VHOST/NAME": definition_writes.put_policy,
+        "operator-policies/VHOST/NAME": partial(definition_writes.put_policy, is_operator=True),
+        "queues/VHOST/NAME": topology_writes.declare_queue,
+        "exchanges/VHOST/NAME": topology_writes.declare_exchange,
+    },
+    "POST": {
+        "definitions": definition_writes.import_definitions,
+        "definitions/VHOST": partial(definition_writes.import_definitions, is_for_one_vhost=True),
+        "users/bulk-delete": definition_writes.delete_users,
+        **_binding_routes(topology_writes.bind),
+        "exchanges/VHOST/NAME/publish": messages.publish,
+        "queues/VHOST/NAME/get": messages.get,
+    },
+    "DELETE": {
+        "vhosts/VHOST": definition_writes.delete_vhost,
+        "vhost-limits/VHOST/NAME": definition_writes.delete_limit,
+        "users/NAME": definition_writes.delete_user,
+        "permissions/VHOST/NAME": definition_writes.delete_permission,
+        "policies/VHOST/NAME": definition_writes.delete_policy,
+        "operator-policies/VHOST/NAME": partial(definition_writes.delete_policy, is_operator=True),
+        "queues/VHOST/NAME": topology_writes.delete_queue,
+        "queues/VHOST/NAME/contents": topology_writes.purge_queue,
+        "exchanges/VHOST/NAME": topology_writes.delete_exchange,
+        **_binding_routes(topology_writes.unbind, "/NAME"),
+        "connections/NAME": connections.close_connection,
+    },
+}
+"""The handlers by their method and their path below /api. VHOST and NAME stand for one percent-encoded segment."""
 
 
-class ManagementApi:
-    """Serves the management API on one node."""
+@frozen
+class Route:
+    """A handler, with what the request's path has in place of VHOST and of each NAME."""
 
-    def __init__(self, parts: NodeParts) -> None:
-        self._node_parts = parts
-        self._host_names = HostNames(parts)
+    handler: Handler
+    vhost: str | None
+    names: list[str]
 
-    def add_routes(self, routes: web.UrlDispatcher) -> None:
-        for first in dict.fromkeys(path.partition("/")[0] for path in ROUTES):
-            routes.add_route("*", f"/api/{first}", self._respond)
-            routes.add_route("*", f"/api/{first}/{{rest:.*}}", self._respond)
-        # Unknown paths get a JSON error too. The console has /api/session, and uses POST for the rest.
-        for method in ("GET", "HEAD", "PUT", "DELETE"):
-            routes.add_route(method, "/api/{unknown:(?!session$).*}", self._respond)
 
-    async def _respond(self, request: web.Request) -> web.Response:
-        if (core := self._node_parts.node_core) is None:
-            return await self._build_response(request)
-        host = request.remote or ""
-        return await Flow(core.scheduler, client_name_for_host(host), f"http {host}").run(self._build_response(request))
-
-    async def _build_response(self, request: web.Request) -> web.Response:
-        headers = {**NO_STORE, "X-Content-Type-Options": "nosniff"}
-        try:
-            code, body = 200, await self._dispatch_to_handler(request)
-        except ApiError as error:
-            code = error.status
-            body = error.body
-        except RaftmqError as error:
-            code = STATUS.get(error.code, 500)
-            body = {"error": _ERRORS.get(code, error.reason.lower()), "reason": str(error)}
-        if code == HTTPStatus.UNAUTHORIZED:
-            headers["WWW-Authenticate"] = ASK_TO_SIGN_IN
-        elif code == HTTPStatus.METHOD_NOT_ALLOWED:
-            headers["Allow"] = "GET, HEAD"
-        return web.Response(status=code, text=await encode_json(body), content_type=JSON, headers=headers)
-
-    async def _dispatch_to_handler(self, request: web.Request) -> object:
-        if request.method not in ("GET", "HEAD"):
-            raise ApiError(405, error="method_not_allowed", reason="the method must be GET: this API is read-only")
-        self._check_host_header(request)
-        view = await self._view(request)
-        segments = [unquote(segment) for segment in request.rel_url.raw_path.strip("/").split("/")[1:] if segment]
-        for path, handler in ROUTES.items():
+def find_routes(segments: Sequence[str]) -> dict[str, Route]:
+    """Return the first matching route of each method that a path has."""
+    found = {}
+    for method, handlers in ROUTES.items():
+        for path, handler in handlers.items():
             words = path.split("/")
             pairs = list(zip(words, segments, strict=False))
             if len(words) == len(segments) and all(word in (given, "VHOST", "NAME") for word, given in pairs):
-                if "VHOST" in words:
-                    view = _narrow_to_vhost(view, segments[words.index("VHOST")])
-                result = await handler(view, *(given for word, given in pairs if word == "NAME"))
-                return (
-                    select_columns(result, view.query) if isinstance(result, dict) and "items" not in result else result
-                )
-        raise NotFound("raftmq does not support this path of the management API")
-
-    def _check_host_header(self, request: web.Request) -> None:
-        """Raise PermissionDenied if the request may come from another web site's page, through DNS rebinding."""
-        if request.secure or self._node_parts.config.cluster.permissions is not None:
-            return
-        if not (self._host_names.is_own(request.host) or is_private(request.host)):
-            raise PermissionDenied(
-                f"{request.host[:100]!r} is not a host name of this node. Without TLS, use an IP address, a host from "
-                "cluster.yml, a name without dots, or one that ends in .svc, .local or .internal"
-            )
-
-    async def _view(self, request: web.Request) -> ClusterView:
-        """Authenticate the request, and return the caller's view of the cluster.
-
-        The call that lists the caller's virtual hosts also rejects a caller who has not logged in.
-        """
-        parts = self._node_parts
-        core = self._node_parts.node_core
-        if core is None or not parts.is_serving:
-            raise NotReady("this node is still starting: try again in a moment")
-        client = ClientContext(
-            core.access, parts.counts, request.remote or "", await authenticate_request(request, parts)
-        )
-        usable = await client.call(rpc_methods.LIST_VIRTUAL_HOSTS, admin_pb2.ListVirtualHostsRequest())
-        vhosts = {vhost.prefix: VirtualHost(vhost.name) for vhost in usable.virtual_hosts}
-        return ClusterView(parts, core, client, core.controller.image, vhosts, request.query)
-
-
-def _narrow_to_vhost(view: ClusterView, name: str) -> ClusterView:
-    """Narrow the view to one virtual host. Raises NotFound, also if the caller may not use it."""
-    vhost = VirtualHost(name)
-    if view.vhosts.get(vhost.prefix) != vhost:
-        raise NotFound(f"there is no virtual host {name[:100]!r}")
-    return replace(view, vhosts={vhost.prefix: vhost})
+                names = [given for word, given in pairs if word == "NAME"]
+                found[method] = Route(handler, dict(pairs).get("VHOST"), names)
+                break
+    return found

@@ -6,12 +6,24 @@ import time
 from collections.abc import Sequence
 
 from raftmq.common import rpc_methods
-from raftmq.protocols.amqp.connections.connection import RABBITMQ_VERSION
 from raftmq.server.management.cluster_view import ClusterView, Row
+from raftmq.server.management.connections import count_channels
 from raftmq.server.management.health import listeners
 from raftmq.server.management.queues import COUNTS, queue_rows
 from raftmq.server.management.topology import PRODUCT, exchange_rows, vhost_metadata
 from raftmq.v1 import connections_pb2, monitoring_pb2
+
+RABBITMQ_VERSION = "4.0.0"
+"""Quorum queues have the default delivery limit of RabbitMQ 4, and NServiceBus lifts it only if it sees that version.
+AMQP reports 3.13, which Celery needs."""
+_NOT_MEASURED = {
+    "erlang_version": "", "erlang_full_version": "", "statistics_db_event_queue": 0,
+    "churn_rates": dict.fromkeys((
+        "connection_created", "connection_closed", "channel_created", "channel_closed", "queue_declared",
+        "queue_created", "queue_deleted",
+    ), 0),
+}  # fmt: skip
+"""Fields of the overview without which ``rabbitmqadmin`` 2 cannot parse it."""
 
 
 def _totals(queues: Sequence[Row]) -> Row:
@@ -29,16 +41,18 @@ async def overview(view: ClusterView) -> Row:
     request = connections_pb2.ListConnectionsRequest(protocol="amqp", limit=1)
     if sees_cluster := view.client.may(rpc_methods.LIST_CONNECTIONS, request):
         totals["connections"] = (await view.client.call(rpc_methods.LIST_CONNECTIONS, request)).total
+        totals["channels"] = await count_channels(view)
     rates = [queue["message_stats"] for queue in queues if "message_stats" in queue]
     return {
         **PRODUCT,
+        **_NOT_MEASURED,
         "rabbitmq_version": RABBITMQ_VERSION,
         "management_version": RABBITMQ_VERSION,
         "disable_stats": False,
         "cluster_name": config.cluster.cluster,
         "node": view.node_name(config.node_id),
         "listeners": [*listeners(view)] if sees_cluster else [],
-        "queue_totals": _totals(queues),
+        "queue_totals": _totals(queues) | {"messages_details": {"rate": 0.0}},
         "object_totals": totals,
         "message_stats": {
             name: {"rate": sum((stats[name]["rate"] for stats in rates), 0.0)}

@@ -1,9 +1,10 @@
-"""The exchanges, bindings, policies and definitions of the management API. Bindings of transient queues are omitted."""
+"""The exchanges, bindings, policies and definitions of the management API."""
 
 from __future__ import annotations
 
 import json
 from contextlib import suppress
+from hashlib import blake2b
 from operator import itemgetter
 from urllib.parse import quote_plus
 
@@ -70,7 +71,25 @@ def _exchange_row(vhost: str, declared: Declaration) -> Row:
 
 
 async def binding_rows(view: ClusterView) -> list[Row]:
-    """Return the bindings whose source and destination the caller may see, first those of the default exchange."""
+    """Return the bindings whose source and destination the caller may see."""
+    return await _durable_binding_rows(view) + await _transient_binding_rows(view)
+
+
+async def _transient_binding_rows(view: ClusterView) -> list[Row]:
+    """Return the bindings of transient queues, except of those whose generated name is a secret."""
+    queues = view.amqp.node.queues
+    rows = []
+    async for exchange, binding in iterate_with_pauses(view.amqp.node.directory.bindings()):
+        key = binding.topic
+        if not _is_visible(view, Resource.TOPIC, key) or (declared := queues.transient_declaration(key)) is None:
+            continue
+        if (source := view.image.exchanges.get(exchange)) and _is_visible(view, Resource.EXCHANGE, exchange):
+            vhost = view.vhosts[prefix_of(key)].name
+            rows.append(_binding_row(vhost, exchange_declaration_of(source).name, declared.name, binding))
+    return rows
+
+
+async def _durable_binding_rows(view: ClusterView) -> list[Row]:
     image = view.image
     rows = list[Row]()
     async for topic in iterate_with_pauses(await _amqp_queues(view)):
@@ -98,7 +117,7 @@ async def binding_rows(view: ClusterView) -> list[Row]:
 
 
 def _binding_row(vhost: str, source: str, destination: str, binding: Binding) -> Row:
-    key, arguments = _routing_key_and_arguments(binding)
+    key, arguments = routing_key_and_arguments(binding)
     return {
         "source": source,
         "vhost": vhost,
@@ -106,11 +125,19 @@ def _binding_row(vhost: str, source: str, destination: str, binding: Binding) ->
         "destination_type": "queue" if binding.topic else "exchange",
         "routing_key": key,
         "arguments": arguments,
-        "properties_key": quote_plus(key, errors="replace") or "~",
+        "properties_key": properties_key(key, arguments),
     }
 
 
-def _routing_key_and_arguments(binding: Binding) -> tuple[str, Row]:
+def properties_key(routing_key: str, arguments: Row) -> str:
+    """Return the text that tells a binding from the others between its source and its destination."""
+    key = quote_plus(routing_key, errors="replace").replace("~", "%7E")
+    if not arguments:
+        return key or "~"
+    return f"{key}~{blake2b(json.dumps(arguments, sort_keys=True, default=repr).encode(), digest_size=8).hexdigest()}"
+
+
+def routing_key_and_arguments(binding: Binding) -> tuple[str, Row]:
     """Convert a stored binding back to its AMQP routing key and arguments (see ``declarations.build_binding``)."""
     key = binding.routing_key
     arguments = Row()
@@ -187,7 +214,7 @@ async def definitions(view: ClusterView) -> Row:
         }
         async for topic in iterate_with_pauses(await _amqp_queues(view))
     ]
-    bindings = [row for row in await binding_rows(view) if row["source"]]
+    bindings = [row for row in await _durable_binding_rows(view) if row["source"]]
     for row in bindings:
         del row["properties_key"]
     exchanges = [row for row in await exchange_rows(view) if row["name"] not in ("", *BUILT_IN)]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Self
 
 import structlog
@@ -15,6 +16,7 @@ from aiohttp.typedefs import Handler
 
 from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.errors import MessageTooLarge
+from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
 from raftmq.server.observe.health import HealthReport
 
@@ -54,6 +56,19 @@ async def read_body(request: web.Request, most: int, take: Callable[[int], None]
         else:
             return bytes(data)
     raise MessageTooLarge(f"the request's body has more than {most} bytes")
+
+
+@asynccontextmanager
+async def reserved_body(request: web.Request, budget: MemoryBudget) -> AsyncIterator[bytes]:
+    """Read the body of a request, and count it against the node's memory until the block ends. Raises RaftmqError."""
+    budget.check(request.content_length or 0)
+    with Reservation(budget, Purpose.REQUESTS) as memory:
+
+        def take(size: int) -> None:
+            budget.check(size)
+            memory.resize(memory.size + size)
+
+        yield await read_body(request, BODY_BYTES_MAX, take)
 
 
 async def _replace_server_header(_request: web.Request, response: web.StreamResponse) -> None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 import structlog
 
 from raftmq.common.auth.audit import client_address
+from raftmq.common.auth.principals import Caller
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import WorkClass, collect_wait_s, is_budget_exhausted
@@ -317,6 +318,16 @@ class AmqpConnection(BaseConnection):
         self.flow.set_user(self.session.quota_principal)
         self._next_handshake_method = "connection.tune_ok"
         self._send_method("connection.tune", channels=CHANNELS_MAX, frame_bytes=FRAME_BYTES, heartbeat_s=HEARTBEAT_S)
+
+    async def skip_login(self, caller: Caller) -> None:
+        """Continue with ``connection.open``, for a client that the HTTP port has authenticated: see ``direct``."""
+        await self.node.wait_until_ready()
+        self.session.caller = caller
+        self.session.login = caller.name
+        self.activity.client_name = "management API"
+        self.flow.set_user(self.session.quota_principal)
+        self.frame_bytes = FRAME_BYTES
+        self._next_handshake_method = "connection.open"
 
     async def _update_secret(self, request: request_types.ConnectionUpdateSecret) -> None:
         await self.session.verify_password(request.secret)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
 from raftmq.common.frozen_dataclass import frozen
@@ -164,6 +164,12 @@ class TransientQueueDirectory:
                 Matcher(record) if matcher is None else matcher.for_new_version(record)
             )
         return matcher.matching_bindings(key, headers)
+
+    def bindings(self) -> Iterator[tuple[str, Binding]]:
+        """Yield the bindings of all transient queues with their exchanges. The directory may change meanwhile."""
+        for exchange, bindings in [*self._bindings.items()]:
+            for binding in bindings:
+                yield exchange, replace(binding, topic=binding.topic.partition(":")[2])
 
     def bound_exchanges(self) -> Iterator[str]:
         return iter(self._bindings)

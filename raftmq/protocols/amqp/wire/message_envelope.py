@@ -22,6 +22,8 @@ _PROPERTIES = (
     ("type", _SHORT), ("user_id", _SHORT), ("app_id", _SHORT), ("cluster_id", _SHORT),
 )  # fmt: skip
 """Each property's name, and its size if it is a number. The leading flags mark those present, from the highest bit."""
+PROPERTY_SIZES = {name: max(size, 0) for name, size in _PROPERTIES}
+"""The bytes of each property that is a number, and 0 for the others."""
 _FLAGGED = tuple((0x8000 >> position, name, size) for position, (name, size) in enumerate(_PROPERTIES))
 SMALL_BYTES = 2_048
 """Parsed values up to this size are cached."""

@@ -202,6 +202,14 @@ class Definitions(VhostSettings):
         owners = (resource.vhost for resource in things)
         return sorted({*(vhost.name for vhost in self.vhosts), *(name for name in owners if name is not None)})
 
+    def without_vhost_name(self) -> Definitions:
+        """Return the definitions of a single virtual host, for an import into any other. Raises ValueError."""
+        if len(self.vhost_names) > 1 or self.users or self.permissions or self.topic_permissions:
+            raise ValueError("the definitions must be those of one virtual host, without users and permissions")
+        kinds = ("queues", "exchanges", "bindings", "policies", "operator_policies", "parameters")
+        unnamed = {kind: [item.model_copy(update={"vhost": None}) for item in getattr(self, kind)] for kind in kinds}
+        return self.model_copy(update={**unnamed, "vhosts": []})
+
     @property
     def used_vhosts(self) -> list[str]:
         """The virtual hosts that have queues or exchanges."""

@@ -15,6 +15,17 @@ from raftmq.core.metadata.policy_definitions import (
 )
 from raftmq.errors import InvalidArgument
 from raftmq.server.definitions.rabbitmq.export_schema import Policy
+from raftmq.settings import QUEUE_GROUP_SETTINGS
+
+
+def policy_value(key: str, given: object) -> object:
+    """Return the value that raftmq stores for a key of a RabbitMQ policy. It is not validated.
+
+    A delivery limit above raftmq's maximum becomes no limit, which is what NServiceBus means by its 100,000.
+    """
+    value = int(given) if isinstance(given, float) and given.is_integer() else given  # as some tools write them
+    is_too_high = isinstance(value, int) and value >= QUEUE_GROUP_SETTINGS["deliveries_max"].high
+    return -1 if key == "delivery-limit" and is_too_high else value
 
 
 def convert_policies(
@@ -30,7 +41,7 @@ def convert_policies(
     for policy in policies:
         definition = {}
         for key, given in policy.definition.items():
-            value = int(given) if isinstance(given, float) and given.is_integer() else given  # as some tools write them
+            value = policy_value(key, given)
             try:
                 check_key(key, value)
                 definition[key] = value

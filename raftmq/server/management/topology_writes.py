@@ -1,0 +1,104 @@
+"""Declares and deletes queues, exchanges and bindings for the management API, as an AMQP client would."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from urllib.parse import quote, unquote_plus
+
+from pydantic import BaseModel
+
+from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
+from raftmq.protocols.amqp.declarations import BUILT_IN, build_binding
+from raftmq.server.management import topology
+from raftmq.server.management.cluster_view import ClusterView, Row, require_one
+from raftmq.server.management.write_requests import FieldTable, Reply, amqp_channel, created_unless, parse_body
+
+
+class _Queue(BaseModel):
+    durable: bool = True
+    auto_delete: bool = False
+    arguments: FieldTable = {}
+
+
+class _Exchange(_Queue):
+    type: str = "direct"
+    internal: bool = False
+
+
+class _Binding(BaseModel):
+    routing_key: str = ""
+    arguments: FieldTable = {}
+
+
+def exchange_name(in_path: str) -> str:
+    return "" if in_path == DEFAULT_EXCHANGE else in_path
+
+
+async def declare_queue(view: ClusterView, name: str) -> Reply:
+    queue = parse_body(view, _Queue)
+    existed = view.amqp.node.queues.target(view.vhost.broker_name(name)) is not None
+    async with amqp_channel(view) as channel:
+        await channel.call("queue.declare", name=name, **dict(queue))
+    return created_unless(existed)
+
+
+async def delete_queue(view: ClusterView, name: str) -> Reply:
+    conditions = {"if_unused": view.query.get("if-unused") == "true", "if_empty": view.query.get("if-empty") == "true"}
+    async with amqp_channel(view) as channel:
+        await channel.call("queue.declare", name=name, passive=True)  # Over HTTP, a missing queue is an error.
+        await channel.call("queue.delete", name=name, **conditions)
+    return Reply()
+
+
+async def purge_queue(view: ClusterView, name: str) -> Reply:
+    async with amqp_channel(view) as channel:
+        await channel.call("queue.purge", name=name)
+    return Reply()
+
+
+async def declare_exchange(view: ClusterView, name: str) -> Reply:
+    exchange = parse_body(view, _Exchange)
+    async with amqp_channel(view) as channel:
+        await channel.call("exchange.declare", name=exchange_name(name), **dict(exchange))
+    return created_unless(name in BUILT_IN or view.vhost.broker_name(name) in view.image.exchanges)
+
+
+async def delete_exchange(view: ClusterView, name: str) -> Reply:
+    async with amqp_channel(view) as channel:
+        await channel.call("exchange.declare", name=exchange_name(name), passive=True)
+        await channel.call("exchange.delete", name=name, if_unused=view.query.get("if-unused") == "true")
+    return Reply()
+
+
+async def bind(kind: str, view: ClusterView, source: str, destination: str) -> Reply:
+    """Bind a destination of the `kind` "queue" or "exchange". The reply's Location ends with the key for deleting."""
+    binding = parse_body(view, _Binding)
+    key, arguments = binding.routing_key, binding.arguments
+    async with amqp_channel(view) as channel:
+        await channel.call(f"{kind}.bind", name=destination, source=exchange_name(source), key=key, arguments=arguments)
+    if (exchange := view.core.controller.image.exchanges.get(view.vhost.broker_name(source))) is not None:
+        key, arguments = topology.routing_key_and_arguments(build_binding(exchange.kind, key, arguments))
+    location = "/".join(quote(part, safe="") for part in (destination, topology.properties_key(key, arguments)))
+    return Reply(HTTPStatus.CREATED, headers={"Location": location})
+
+
+async def find_binding(kind: str, view: ClusterView, source: str, destination: str, key: str) -> Row:
+    """Return the binding with this ``properties_key``. One without arguments is also found by its routing key."""
+    ends = (exchange_name(source), destination, kind)
+    rows = [
+        row
+        for row in await topology.binding_rows(view)
+        if (row["source"], row["destination"], row["destination_type"]) == ends
+    ]
+    exact = [row for row in rows if row["properties_key"] == key]
+    loose = [row for row in rows if row["routing_key"] == unquote_plus(key) and not row["arguments"]]
+    return require_one(exact or loose, "binding")
+
+
+async def unbind(kind: str, view: ClusterView, source: str, destination: str, key: str) -> Reply:
+    row = await find_binding(kind, view, source, destination, key)
+    async with amqp_channel(view) as channel:
+        await channel.call(
+            f"{kind}.unbind", name=destination, source=row["source"], key=row["routing_key"], arguments=row["arguments"]
+        )
+    return Reply()
