@@ -9,7 +9,7 @@ image:
 # The number of nodes. When it changes, the chart adds nodes, or drains and removes them.
 replicas: 3
 clusterDomain: cluster.local
-# How long a rolling update watches each ready pod before it stops the next one.
+# How long an upgrade watches each ready pod before it stops the next one.
 minReadySeconds: 30
 
 # These apply to a pod: multiply them by nodeConfig.processes if you set it. A process uses about one core at most.

@@ -3,6 +3,7 @@
 import json
 import os
 import ssl
+from collections.abc import Container
 from http import HTTPStatus
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -13,8 +14,11 @@ TIMEOUT_S = 30
 CONTENT_TYPES = {"PATCH": "application/merge-patch+json", "APPLY": "application/apply-patch+yaml"}
 
 
-def call(method: str, path: str, body: object = None, *, manager: str = "raftmq") -> Any:
-    """Return the response, or None if the object to get or delete does not exist. Any other error ends the program.
+def call(
+    method: str, path: str, body: object = None, *, manager: str = "raftmq", tolerated: Container[int] = ()
+) -> Any:
+    """Return the response, or None if its status is `tolerated` or the object to get or delete does not exist. Any
+    other error ends the program.
 
     ``{namespace}`` in `path` stands for the pod's namespace. The method ``APPLY`` creates or updates an object with
     server-side apply, as the field manager `manager`. Unlike a POST, a Role can limit that to one name.
@@ -36,7 +40,7 @@ def call(method: str, path: str, body: object = None, *, manager: str = "raftmq"
     response = connection.getresponse()
     text = response.read().decode()
     connection.close()
-    if response.status == HTTPStatus.NOT_FOUND and method in ("GET", "DELETE"):
+    if response.status in tolerated or (response.status == HTTPStatus.NOT_FOUND and method in ("GET", "DELETE")):
         return None
     if response.status >= HTTPStatus.BAD_REQUEST:
         raise SystemExit(f"Kubernetes refused {method} {path}: {text}")
@@ -45,6 +49,10 @@ def call(method: str, path: str, body: object = None, *, manager: str = "raftmq"
 
 def stateful_set(release: str) -> str:
     return f"/apis/apps/v1/namespaces/{{namespace}}/statefulsets/{release}"
+
+
+def pod(release: str, node: int) -> str:
+    return f"/api/v1/namespaces/{{namespace}}/pods/{release}-{node - 1}"
 
 
 def claim(release: str, node: int) -> str:

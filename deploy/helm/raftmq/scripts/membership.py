@@ -35,6 +35,15 @@ async def _finish_running(client: Client) -> None:
             await client.cluster.wait(operation.operation_id, timeout_ms=OPERATION_TIMEOUT_MS)
 
 
+async def are_others_in_sync(host: int) -> bool:
+    """Return whether every replica that is not on this host is in sync. Raises RaftmqError."""
+    async with _connect() as client:
+        cluster = await client.cluster.describe()
+    own = {node.info.node_id for node in cluster.nodes if host in (node.info.node_id, node.info.parent_node_id)}
+    partitions = (partition for topic in cluster.topics for partition in topic.partitions)
+    return all(own.union(partition.in_sync).issuperset(partition.replicas) for partition in partitions)
+
+
 def check_remaining_nodes(cluster: ClusterDescription, last: int) -> None:
     """End the program unless the nodes up to `last` can take over from all the others.
 

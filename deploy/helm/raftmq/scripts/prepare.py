@@ -44,7 +44,7 @@ def check_definitions(file: Path) -> None:
 def installed_nodes(running: Any) -> int:
     """Return the number of nodes before this change, or 0 for a new release.
 
-    The StatefulSet alone does not tell, because it may have been scaled by hand, or deleted by `grow_volumes`.
+    The StatefulSet alone does not tell, because it may have been scaled by hand, or deleted by `orphan_pods`.
     """
     installed = api.call("GET", api.config_map(RELEASE))
     configured = len(yaml.safe_load(installed["data"]["cluster.yml"])["nodes"]) if installed else 0
@@ -68,15 +68,20 @@ def scale_down(config: ClusterConfig, nodes_before: int) -> None:
 
 
 def grow_volumes(config: ClusterConfig, size: str) -> None:
-    """Grow the claims, and delete the StatefulSet without its pods, because its claim template is immutable.
-
-    Helm then creates it again, and it adopts the running pods. A claim is never shrunk, so that a rollback works.
-    """
+    """Grow the claims. A claim is never shrunk, so that a rollback works."""
     for node in config.nodes:
         claim = api.call("GET", api.claim(RELEASE, node.id))
         if claim and _bytes(_size(claim)) < _bytes(size):
             api.call("PATCH", api.claim(RELEASE, node.id), {"spec": {"resources": {"requests": {"storage": size}}}})
             print(f"the volume of node {node.id} grows to {size}")
+
+
+def orphan_pods() -> None:
+    """Delete the StatefulSet without its pods. Helm then creates it again, and it adopts the running pods.
+
+    That is the only way to change its claim template. Helm cannot change its update strategy either, because
+    server-side apply keeps the defaults of the previous one.
+    """
     api.call("DELETE", api.stateful_set(RELEASE), {"propagationPolicy": "Orphan"})
     while api.call("GET", api.stateful_set(RELEASE)):
         time.sleep(POLL_S)
@@ -99,9 +104,11 @@ def change_stateful_set(config: ClusterConfig, running: Any) -> None:
     size, nodes_before = os.environ["VOLUME_SIZE"], installed_nodes(running)
     size_before = _size(running["spec"]["volumeClaimTemplates"][0]) if running else size
     has_fewer_nodes, has_new_size = len(config.nodes) < nodes_before, round(_bytes(size)) != round(_bytes(size_before))
-    if has_fewer_nodes and has_new_size:
+    has_other_strategy = bool(running) and running["spec"]["updateStrategy"]["type"] != "OnDelete"
+    if has_fewer_nodes and (has_new_size or has_other_strategy):
         # A drain can outlast Helm's timeout, and then nothing would create the StatefulSet again.
-        raise SystemExit("change persistence.size first, and lower replicas in a second upgrade")
+        first = "change persistence.size" if has_new_size else "upgrade the chart"
+        raise SystemExit(f"{first} first, and lower replicas in a second upgrade")
     if has_fewer_nodes and running and not running["spec"]["replicas"]:
         raise SystemExit(
             f"nodes must run to be drained: run 'kubectl scale statefulset/{RELEASE} --replicas={nodes_before}' first"
@@ -112,6 +119,9 @@ def change_stateful_set(config: ClusterConfig, running: Any) -> None:
         scale_down(config, nodes_before)
     elif has_new_size:
         grow_volumes(config, size)
+        orphan_pods()
+    elif has_other_strategy:
+        orphan_pods()
 
 
 def main() -> None:

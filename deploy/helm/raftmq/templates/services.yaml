@@ -47,6 +47,8 @@ spec:
   {{- with $.Values.external.loadBalancerSourceRanges }}
   loadBalancerSourceRanges: {{- toYaml . | nindent 4 }}
   {{- end }}
+  # A node that is catching up is unready, but may lead partitions that Kafka clients can reach only here.
+  publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $index }}
   ports:

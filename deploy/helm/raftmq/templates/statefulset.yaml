@@ -21,6 +21,8 @@ spec:
   replicas: {{ .Values.replicas }}
   # A new cluster forms only when all of its nodes are up.
   podManagementPolicy: Parallel
+  # A rolling update would stop a pod while a lower one is down, so the job in rollout.yaml restarts the pods.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: {{ dig "minReadySeconds" 30 .Values.AsMap }}
   selector:
     matchLabels: {{- include "raftmq.selector" . | nindent 6 }}
