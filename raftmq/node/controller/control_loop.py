@@ -20,6 +20,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, Repl
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.events import NodeRegistered
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from raftmq.core.metadata.host_grouping import host_of
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.placement import LeadershipTransfer, plan_transfers, plan_voters
 from raftmq.core.raft.types import Membership
@@ -230,6 +231,18 @@ class ControlLoop:
             return {group: self._replicas.in_sync(group) for group in groups}
         return {group: set(self._replicas.in_sync(group)) - unreadable for group in groups}
 
+    def _nodes_on_lagging_hosts(self, image: MetadataImage) -> set[NodeId]:
+        """Return the nodes whose host has a replica that is not in sync. Such a host may report itself unready, and a
+        load balancer then keeps clients from the partitions that it leads."""
+        hosts = {
+            host_of(image, replica.node)
+            for _, partition in image.partitions()
+            if (in_sync := self._replicas.in_sync(partition.group))
+            for replica in partition.replicas
+            if replica.node not in in_sync
+        }
+        return {node for node in image.nodes if host_of(image, node) in hosts}
+
     def _is_lagging(self, replica: Replica, now: Tick) -> bool:
         if not replica.is_leader:
             return False  # a newer leader was just heard, and this leadership is about to end
@@ -279,10 +292,11 @@ class ControlLoop:
         if all(leaders.get(partition.group) == partition.replicas[0].node for _, partition in image.partitions()):
             self._last_balanced_state = image.topics, news
             return
+        unready = self._nodes_on_lagging_hosts(image)
         planned = plan_transfers(
             image,
             leaders,
-            self._fit_to_lead(leaders),
+            {group: set(nodes) - unready for group, nodes in self._fit_to_lead(leaders).items()},
             {node: self._sessions.age_ms(node, now) for node in image.nodes},
             limit=RETURNED_AT_ONCE,
             resting=self._transfer_cooldowns,

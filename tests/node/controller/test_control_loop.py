@@ -15,6 +15,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.errors import NoLeader
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.controller.controller import IMAGE_VERSION
+from raftmq.node.replica.local_replicas import LocalReplicas
 from tests.node.controller.nodes import Nodes, running
 
 pytestmark = pytest.mark.extended
@@ -88,6 +89,23 @@ def test_leadership_returns_to_the_preferred_replica_after_a_delay(cluster: Node
         lambda: all(partition.replicas[0].node == cluster.leader(partition.group) for partition in topic.partitions),
         seconds=120,
     )
+
+
+def test_node_gets_no_leaderships_back_while_it_catches_up_on_another_topic(
+    cluster: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = cluster.create_topic("orders", partitions=3)
+    (group,) = (partition.group for partition in topic.partitions if partition.replicas[0].node == 2)
+    archive = cluster.create_topic("archive").partitions[0].group
+    cluster.stop(2)
+    substitute = cluster.leader(group)
+    in_sync = LocalReplicas.in_sync
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalReplicas, "in_sync", lambda self, one: (1, 3) if one == archive else in_sync(self, one))
+        cluster.nodes[2].boot()
+        cluster.pass_time(SESSION_MIN_MS / 1000 + 15)
+        assert cluster.leader(group) == substitute
+    cluster.until(lambda: cluster.group(2, group).can_serve())
 
 
 def test_only_a_saturated_leader_returns_leadership_to_a_restarted_node_at_once(
