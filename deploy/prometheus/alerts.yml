@@ -11,6 +11,23 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook: docs/operate/runbooks/lost-disk.md
 
+      # A pod that is missing or cannot be scheduled has no "up" series, but the other nodes miss it.
+      - alert: RaftmqNodeMissing
+        expr: max by (job, namespace) (raftmq_cluster_nodes{state="fenced"}) > 0 unless on (job, namespace) up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster gets no heartbeats from {{ $value }} nodes. Run 'raftmq cluster status'."
+          runbook: docs/operate/runbooks/lost-disk.md
+
+      - alert: RaftmqClusterMissing
+        expr: max by (job, namespace) (present_over_time(up{job="raftmq"}[1d])) unless on (job, namespace) up
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus no longer finds any node of the cluster."
+          runbook: docs/operate/runbooks/lost-majority.md
+
       - alert: RaftmqNodeNotReady
         expr: raftmq_node_ready == 0
         for: 1m
@@ -114,7 +131,12 @@ groups:
           runbook: docs/operate/sizing.md#open-files
 
       - alert: RaftmqInternalErrors
-        expr: increase(raftmq_calls_total{reason=~"INTERNAL|DATA_LOSS"}[5m]) > 0
+        # A series begins with its first error, in which increase() sees no rise. So a new series counts too, and so
+        # does one of a node that has just restarted.
+        expr: |
+          increase(raftmq_calls_total{reason=~"INTERNAL|DATA_LOSS"}[5m]) > 0
+          or (raftmq_calls_total{reason=~"INTERNAL|DATA_LOSS"} unless raftmq_calls_total offset 5m)
+          or (raftmq_calls_total{reason=~"INTERNAL|DATA_LOSS"} and on (job, instance) changes(raftmq_node_boot_count[5m]) > 0)
         labels: {severity: critical}
         annotations:
           summary: "Calls on {{ $labels.instance }} fail with {{ $labels.reason }}. See its log."
@@ -199,9 +221,11 @@ groups:
           runbook: docs/operate/backup.md#continuous-backup-to-a-bucket
 
       - alert: RaftmqBackupDown
-        expr: up{job="raftmq-backup"} == 0
+        expr: |
+          up{job="raftmq-backup"} == 0
+          or (max by (job, namespace) (present_over_time(up{job="raftmq-backup"}[1d])) unless on (job, namespace) up)
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus cannot scrape the backup on {{ $labels.instance }}, so it may have stopped."
+          summary: "Prometheus cannot scrape or no longer finds the backup {{ $labels.instance }}, so it may have stopped."
           runbook: docs/operate/backup.md#continuous-backup-to-a-bucket
