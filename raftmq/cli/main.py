@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import sys
 from collections.abc import Iterable
 from importlib import import_module
@@ -175,6 +176,8 @@ def _reopen_closed_std_streams() -> None:
 
 def main() -> None:
     """Run the ``raftmq`` script or ``python -m raftmq``. This does not return."""
+    if sys.argv[1:2] == ["serve"]:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node handles it
     try:
         _reopen_closed_std_streams()
         # Imports create no garbage, and the collector would repeatedly scan all objects that they create.

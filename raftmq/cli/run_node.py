@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import sys
 from collections.abc import Sequence
@@ -55,7 +54,6 @@ def parse_simple_arguments(arguments: Sequence[str]) -> tuple[int | None, Path] 
 
 def import_server_modules() -> None:
     """Import the server modules, keeping out optional libraries that a node does not need."""
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the node handles it
     # Unless the environment says otherwise, gRPC's native code does not write to stderr: the errors that matter are
     # raised by the calls that fail. It reads the variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
