@@ -61,6 +61,13 @@ async def test_sns_envelope_has_a_dummy_signature_and_an_aws_style_cert_url_when
     assert b64decode(envelope["Signature"], validate=True) == b"unsigned"
 
 
+async def test_largest_sns_message_fits_into_a_queue_although_its_envelope_doubles_it(amazon: Amazon) -> None:
+    topic = await amazon.topic("quotes", MaximumMessageSize=str(2**20))
+    await amazon.subscribed(topic, "escaped")
+    await amazon.publish(TopicArn=topic, Message='"' * 2**20)
+    assert [len(json.loads(body)["Message"]) for body in await amazon.bodies("escaped")] == [2**20]
+
+
 async def test_sns_topic_attributes_are_stored_and_the_size_limit_applies(amazon: Amazon) -> None:
     topic = await amazon.topic("shop")
     default = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]["Policy"]

@@ -400,7 +400,7 @@ async def test_existing_topic_serves_as_an_sqs_queue_and_survives_delete_queue(
         received += await sqs.receive(queue, wait=20)
     assert (sorted(bodies(received)), len({one["MessageId"] for one in received})) == (list("01234567"), 8)
     handles = entries([{"ReceiptHandle": one["ReceiptHandle"]} for one in received])
-    assert (await sqs.ask("DeleteMessageBatch", queue, Entries=handles))["Failed"] == []
+    assert "Failed" not in await sqs.ask("DeleteMessageBatch", queue, Entries=handles)
     await sqs.ask("DeleteQueue", queue)
     assert await sqs.ask("ListQueues") == {}
     assert sum(one.high_watermark - one.log_start_offset for one in await client.list_offsets(queue)) == 8

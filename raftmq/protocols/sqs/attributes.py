@@ -28,6 +28,7 @@ VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
 RETENTION_S_MAX = 14 * 86_400
 RECEIVES_MAX = 1_000
 RECORD_OVERHEAD_BYTES = 1_024
+RECEIVES_DEFAULT = 10
 """The part of a topic's batch size limit that is reserved for the system attributes of a message."""
 POLICY_MAX = 8_192
 TAGS_MAX = 50
@@ -307,7 +308,7 @@ def _with_redrive_policy(settings: QueueSettings, value: str) -> QueueSettings:
     if policy is None:
         raise invalid_parameter_error("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
     target = name_in_arn(policy.get("deadLetterTargetArn"))
-    count = _integer_in_range(policy.get("maxReceiveCount"), 1, RECEIVES_MAX)
+    count = _integer_in_range(policy.get("maxReceiveCount", RECEIVES_DEFAULT if policy else None), 1, RECEIVES_MAX)
     if policy and not (target and count):
         reason = f"It needs a queue's ARN as deadLetterTargetArn, and a maxReceiveCount of 1 to {RECEIVES_MAX}."
         raise invalid_parameter_error("RedrivePolicy", value, reason)

@@ -23,8 +23,9 @@ from raftmq.protocols.sqs.stored_attributes import Label, parse_label
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, queue_pb2
 
-BATCH_BYTES = 2 * 1024 * 1024
-"""The batch size limit of a queue's topic, which fits the largest message batch with its headers."""
+BATCH_BYTES = (2 * 1024 + 256) * 1024
+"""The batch size limit of a queue's topic, which fits the largest message batch with its headers. In the JSON envelope
+of SNS, escaping can double a message's size."""
 DEDUPLICATION_MS = 300_000
 DEDUPLICATION_IDS = 1_000_000
 PAGE_MAX = 1_000

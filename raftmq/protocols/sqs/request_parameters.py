@@ -126,7 +126,10 @@ def entries(params: Json, operation: str) -> list[Json]:
 
 
 def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
-    """Build the result of a batch request from the outcome of each entry."""
+    """Build the result of a batch request from the outcome of each entry.
+
+    SQS omits an empty `Failed`, although its model requires it, and the Java SDK's ``hasFailed`` relies on that.
+    """
     successful = []
     failed = []
     for entry, outcome in zip(batch, outcomes, strict=True):
@@ -135,7 +138,7 @@ def results(batch: Sequence[Json], outcomes: Sequence[Json | SqsError]) -> Json:
             failed.append({"Id": entry["Id"], "SenderFault": fault, "Code": outcome.code, "Message": outcome.text})
         else:
             successful.append({"Id": entry["Id"], **outcome})
-    return {"Successful": successful, "Failed": failed}
+    return {"Successful": successful, "Failed": failed} if failed else {"Successful": successful}
 
 
 def unwrap_single(outcomes: Sequence[Json | SqsError]) -> Json:

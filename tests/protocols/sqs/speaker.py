@@ -69,7 +69,7 @@ class SqsJsonClient:
         for first in range(0, len(bodies), 10):
             batch = entries([{"MessageBody": body, **more} for body in bodies[first : first + 10]])
             document = await self.ask("SendMessageBatch", queue, Entries=batch)
-            assert not document["Failed"]
+            assert "Failed" not in document
             sent += document["Successful"]
         return sent
 

@@ -53,6 +53,16 @@ def test_sqs_queue_attributes_are_returned_as_they_were_set() -> None:
     assert with_attributes({"Policy": "", "RedrivePolicy": "", "FifoQueue": "False"}) == with_attributes({})
 
 
+def test_redrive_policy_allows_ten_receives_by_default() -> None:
+    policy = json.dumps({"deadLetterTargetArn": arn("dead")})
+    assert with_attributes({"RedrivePolicy": policy})["RedrivePolicy"] == redrive("dead", 10)
+
+
+def test_batch_result_has_the_field_failed_only_if_an_entry_has_failed() -> None:
+    assert request_parameters.results([{"Id": "a"}], [{}]) == {"Successful": [{"Id": "a"}]}
+    assert "Failed" in request_parameters.results([{"Id": "a"}], [SqsError("InternalFailure", "no")])
+
+
 @pytest.mark.parametrize(
     ("name", "value", "error"),
     [

@@ -89,7 +89,7 @@ async def publish_batch(session: SqsSession, params: Json) -> Json:
     if sum(message.size for message in messages) > (bytes_max := parse_topic_label(topic.label).message_bytes_max):
         raise SqsError("BatchRequestTooLong", f"The messages of a batch must not exceed {bytes_max} bytes in total.")
     await _fan_out(session, topic, messages)
-    return request_parameters.results(entries, outcomes)
+    return {"Failed": []} | request_parameters.results(entries, outcomes)  # SNS always has it
 
 
 async def _topic(session: SqsSession, name: str) -> ExchangeRecord:
