@@ -87,7 +87,7 @@ async def apply_resources(
     if inventory is None:
         inventory = await list_existing_resources(call, _kinds_to_list(resources))
     changed_passwords = await find_changed_passwords(call, resources) if update else set()
-    results = []
+    results: list[Result] = []
     new_topics = set[object]()
     missing_policies: dict[object, Result] = {}
     for resource in resources:

@@ -16,7 +16,7 @@ from raftmq.definitions.inventory import Call
 from raftmq.definitions.resources import Resource
 from raftmq.errors import PreconditionFailed
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import access_pb2, plans_pb2
+from raftmq.v1 import access_pb2, admin_pb2, cluster_pb2, plans_pb2
 
 _KEEPS_ITS_DECLARATION = "because clients that declare it again would fail"
 
@@ -81,14 +81,15 @@ def _changes(resource: Resource, changed: dict[str, Value]) -> list[plans_pb2.Ma
                 alteration = plans_pb2.TopicChange(name=topic, partitions=partitions, settings=settings)
                 changes.append(plans_pb2.MakePlanRequest(alter_topic=alteration))
             if replicas:
-                replication = {"topic": topic, "replication_factor": replicas}
+                replication = cluster_pb2.ChangeReplicationFactorRequest(topic=topic, replication_factor=replicas)
                 changes.append(plans_pb2.MakePlanRequest(change_replication_factor=replication))
             return changes
         case "group", str(topic), str(group):
             settings = QUEUE_GROUP_SETTINGS.format_assignments(changed)
-            return [plans_pb2.MakePlanRequest(alter_queue_group={"topic": topic, "group": group, "settings": settings})]
+            change = plans_pb2.QueueGroupChange(topic=topic, group=group, settings=settings)
+            return [plans_pb2.MakePlanRequest(alter_queue_group=change)]
         case "policy", *_:
-            return [plans_pb2.MakePlanRequest(set_policy={"policy": resource.request().policy})]
+            return [plans_pb2.MakePlanRequest(set_policy=admin_pb2.SetPolicyRequest(policy=resource.request().policy))]
     return []
 
 

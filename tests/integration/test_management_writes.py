@@ -79,6 +79,7 @@ async def test_writes_have_the_statuses_of_rabbitmq(broker: Node) -> None:
         ("POST bindings/shop/e/events/q/missing", {}, 404),
         ("POST exchanges/shop/events/publish", message("job.1"), 200),
         ("POST exchanges/shop/events/publish", {"payload": "no routing key"}, 400),
+        ("POST exchanges/shop//publish", message("nowhere"), 200),
         ("POST exchanges/shop/missing/publish", message("job.1"), 404),
         ("DELETE exchanges/shop/events?if-unused=true", None, 400),
         ("DELETE queues/shop/jobs?if-empty=true", None, 400),

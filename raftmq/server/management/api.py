@@ -17,6 +17,7 @@ from aiohttp import web
 
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import MessageTooLarge, NotFound, NotReady, PermissionDenied, RaftmqError
 from raftmq.node.broker.security.quotas import client_name_for_host
 from raftmq.node.client_context import ClientContext
@@ -95,10 +96,7 @@ class ManagementApi:
             may_be_rebound = self._node_parts.config.cluster.permissions is None and "Origin" in request.headers
             reject_cross_site(request, self._host_names if may_be_rebound else None)  # Browsers send it with writes.
         view = await self._view(request)
-        segments = [unquote(segment) for segment in request.rel_url.raw_path.strip("/").split("/")[1:] if segment]
-        if method != "GET" and "//" in request.rel_url.raw_path:
-            raise NotFound("a name in the path is empty")  # Without it, the path would name another object.
-        if not (routes := find_routes(segments)):
+        if not (routes := find_routes(_path_segments(request.rel_url.raw_path, is_write=method != "GET"))):
             raise NotFound("raftmq does not support this path of the management API")
         if (route := routes.get(method)) is None:
             return _method_not_allowed(f"raftmq does not support {method[:20]} for this path", [*routes])
@@ -108,8 +106,7 @@ class ManagementApi:
             return Reply(HTTPStatus.OK, select_columns(result, view.query) if is_object else result)
         async with reserved_body(request, view.client.node.budget) as body:
             reply: Reply = await _handle(route, replace(view, body=body))
-        await view.amqp.node.topology.wait_for_propagation()  # A load balancer may send the next request elsewhere.
-        return reply
+            return reply
 
     def _check_host_header(self, request: web.Request) -> None:
         """Raise PermissionDenied if the request may come from another web site's page, through DNS rebinding."""
@@ -137,6 +134,17 @@ class ManagementApi:
         vhosts = {vhost.prefix: VirtualHost(vhost.name) for vhost in usable.virtual_hosts}
         address = request.get_extra_info("peername")
         return ClusterView(parts, core, client, core.controller.image, vhosts, request.query, address=address)
+
+
+def _path_segments(raw_path: str, *, is_write: bool) -> list[str]:
+    """Split a path below /api. A write must not skip an empty name, because the rest would name another object."""
+    segments = [unquote(segment) for segment in raw_path.strip("/").split("/")[1:]]
+    match segments:
+        case ["exchanges", vhost, "", "publish"] if vhost:
+            return ["exchanges", vhost, DEFAULT_EXCHANGE, "publish"]
+        case _ if is_write and "" in segments:
+            raise NotFound("a name in the path is empty")
+    return [segment for segment in segments if segment]
 
 
 def _handle(route: Route, view: ClusterView) -> Awaitable[Any]:

@@ -9,8 +9,8 @@ import asyncio
 import json
 from collections.abc import Iterable
 from dataclasses import replace
-from functools import partial
 from http import HTTPStatus
+from typing import Any
 
 import structlog
 from pydantic import BaseModel
@@ -18,6 +18,7 @@ from pydantic import BaseModel
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import rule_from_proto, rule_to_proto
 from raftmq.common.auth.scram import PASSWORD_CHARACTERS_MIN
+from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import virtual_hosts
 from raftmq.definitions.apply import ResourceState, Result, apply_resources, raise_first_error
@@ -52,7 +53,21 @@ class _Patterns(BaseModel):
 
 
 def _call(view: ClusterView) -> Call:
-    return partial(view.client.call, retry=True)
+    """Return a function that calls the broker. It returns from a change once all reachable nodes know it, because a
+    load balancer may send the next request to another."""
+
+    async def call(method: AnyMethod, request: Any, /) -> Any:
+        response = await view.client.call(method, request, retry=True)
+        if not method.reads:
+            await view.amqp.node.topology.wait_for_propagation()
+        return response
+
+    return call
+
+
+def _require_user_management(view: ClusterView) -> None:
+    """Deny a request before its passwords are hashed and its regular expressions are run, which takes long."""
+    view.client.authorize(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest())
 
 
 async def _apply(view: ClusterView, resources: Iterable[Resource]) -> list[Result]:
@@ -87,7 +102,7 @@ async def delete_vhost(view: ClusterView) -> Reply:
 
 async def put_user(view: ClusterView, name: str) -> Reply:
     user = parse_body(view, User, name=name)
-    view.client.authorize(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest())
+    _require_user_management(view)
     existed = ("user", name) in await list_existing_resources(_call(view), {"user"})
     if existed and user.password is None and user.password_hash is None:
         return Reply()  # Only the tags would change, which raftmq does not store.
@@ -129,7 +144,7 @@ async def delete_permission(view: ClusterView, user: str) -> Reply:
 
 
 async def _replace_permission(view: ClusterView, permission: Permission, vhost: VirtualHost) -> PermissionChange:
-    view.client.authorize(rpc_methods.ADD_RULES, rules_pb2.AddRulesRequest())
+    _require_user_management(view)
     call = _call(view)
     listed = await call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest(user=permission.user, include_bindings=True))
     present = [rule_from_proto(rule, "rules") for rule in listed.rules]
@@ -174,20 +189,19 @@ async def delete_policy(view: ClusterView, name: str, *, is_operator: bool = Fal
 async def import_definitions(view: ClusterView, *, is_for_one_vhost: bool = False) -> Reply:
     """Apply definitions like ``raftmq definitions apply --update``. The reply lists what was skipped or changed."""
     remarks: list[str] = []
-
-    def load() -> list[Resource]:
-        definitions = export_schema.validate_definitions(parse_document(view))
-        if not is_for_one_vhost:
-            return export_resources(definitions, remarks.append)
-        return export_resources(definitions.without_vhost_name(), remarks.append, view.vhost)
-
     try:
-        resources = await asyncio.to_thread(load)
+        definitions = await asyncio.to_thread(lambda: export_schema.validate_definitions(parse_document(view)))
+        if definitions.users or definitions.permissions or definitions.topic_permissions:
+            _require_user_management(view)
+        if is_for_one_vhost:
+            definitions = definitions.without_vhost_name()
+        into = view.vhost if is_for_one_vhost else DEFAULT_VHOST
+        resources = await asyncio.to_thread(export_resources, definitions, remarks.append, into)
     except ValueError as error:
         raise InvalidArgument(str(error)) from None
     results = await _apply(view, resources)
     remarks += (f"{one.resource.title}: {one.detail}" for one in results if one.state is ResourceState.DIFFERENT)
-    for remark in remarks[:PROBLEMS_SHOWN] if any(result.is_new for result in results) else ():
+    for remark in remarks[:PROBLEMS_SHOWN]:
         _log.warning("definition skipped or changed", detail=remark)
     return Reply(HTTPStatus.OK, {"warnings": remarks}) if remarks else Reply()
 

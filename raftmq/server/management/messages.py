@@ -56,7 +56,7 @@ async def publish(view: ClusterView, exchange: str) -> Reply:
 def _encode_property(name: str, value: object) -> bytes:
     if name == "headers":
         if isinstance(value, dict) or value == []:
-            return field_tables.encode_bare_table(value or {})
+            return field_tables.encode_bare_table(dict(value))
         expected = "an object"
     elif size := PROPERTY_SIZES[name]:
         if type(value) is int and 0 <= value < 256**size:

@@ -7,7 +7,6 @@ literals, alternatives, optional parts, anchors and a trailing ``.*``.
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, product
@@ -22,6 +21,8 @@ _END = "<$>"
 _ANY = "<.>"
 _REST = "<.*>"
 _SOME = "<.+>"
+_AMBIGUOUS = re.compile(r"\{,|\\v|\[\[|\[\^?\]?(?:\\.|[^\]\\])*?(?:--|&&|~~|\|\|)")
+"""Syntax that Python reads differently, or warns about. Catching the warning would affect a node's other threads."""
 
 _Sequence = tuple[str, ...]
 """One alternative of an expression. Each element is a literal character or a marker such as `_ANY`."""
@@ -51,8 +52,8 @@ def compile_matcher(pattern: str) -> Callable[[str], bool]:
 
     It matches nothing if the pattern is empty or invalid, or may have another meaning in Python.
     """
-    if pattern and not re.search(r"\{,|\\v", pattern):
-        with suppress(re.error, Warning, OverflowError, RecursionError), warnings.catch_warnings(action="error"):
+    if pattern and not _AMBIGUOUS.search(pattern):
+        with suppress(re.error, OverflowError, RecursionError):
             compiled = re.compile(pattern.encode())
             return lambda name: compiled.search(name.encode()) is not None
     return lambda _name: False
