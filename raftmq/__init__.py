@@ -9,9 +9,7 @@ The client and the errors (``except raftmq.Overloaded``) are imported from here;
 imported without gRPC.
 """
 
-from collections.abc import Sequence
-from os import PathLike
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftmq import _client_only, errors
 from raftmq.errors import *  # noqa: F403  re-exports all errors
@@ -66,18 +64,6 @@ from raftmq.version import __version__
 
 _client_only.install()
 
-
-def load_definitions(file: str | PathLike[str]) -> Sequence[Any]:
-    """Read a definitions file in raftmq's or RabbitMQ's format, for ``client.admin.apply_definitions``.
-
-    This needs the full package, not only ``raftmq-client``. It raises InvalidArgument for an invalid file, and warns of
-    each part of a RabbitMQ file that it skips or changes.
-    """
-    from raftmq.server.definitions.rabbitmq_resources import load_for_program
-
-    return load_for_program(file)
-
-
 __all__ = [
     "Acks",
     "BatchReceipt",
@@ -115,5 +101,4 @@ __all__ = [
     "encode_value",
     "errors",
     "every",
-    "load_definitions",
 ]
