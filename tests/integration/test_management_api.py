@@ -109,6 +109,7 @@ async def test_management_api_lists_channels_and_consumers(node: Node) -> None:
         (consumer,) = await node.get("consumers/%2F")
         fields = [consumer[key] for key in ("consumer_tag", "queue", "prefetch_count", "ack_required", "exclusive")]
         assert fields == [tag, {"name": "work.c", "vhost": "/"}, 7, True, True]
+        assert (consumer["active"], consumer["consumer_timeout"]) == (True, 1_800_000)
         details = consumer["channel_details"]
         channel = await node.get(f"channels/{quote(details['name'])}")
         assert channel.pop("consumer_details") == [consumer]

@@ -8,6 +8,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
+from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.server.management.write_requests import Reply
 from raftmq.v1.connections_pb2 import Channel, CloseConnectionRequest, Connection, Consumer, ListConnectionsRequest
@@ -84,7 +85,7 @@ async def channel_rows(view: ClusterView, connection_name: str = "") -> list[Row
 async def get_channel(view: ClusterView, name: str) -> Row:
     rows = [
         _channel_row(row, channel)
-        | {"consumer_details": [_consumer_row(row, channel, consumer) for consumer in channel.consumers]}
+        | {"consumer_details": [_consumer_row(view, row, channel, consumer) for consumer in channel.consumers]}
         for row, channel in await _fetch_channels(view)
         if _channel_name(row, channel) == name
     ]
@@ -113,11 +114,17 @@ def _channel_row(connection: Row, channel: Channel) -> Row:
 
 async def consumer_rows(view: ClusterView) -> list[Row]:
     channels = iterate_with_pauses(await _fetch_channels(view))
-    return [_consumer_row(row, channel, consumer) async for row, channel in channels for consumer in channel.consumers]
+    return [
+        _consumer_row(view, row, channel, consumer) async for row, channel in channels for consumer in channel.consumers
+    ]
 
 
-def _consumer_row(connection: Row, channel: Channel, consumer: Consumer) -> Row:
+def _consumer_row(view: ClusterView, connection: Row, channel: Channel, consumer: Consumer) -> Row:
+    queue = view.amqp.node.queues.target(VirtualHost(connection["vhost"]).broker_name(consumer.queue_name))
+    timeout_ms = 0 if queue is None else queue.declared.arguments.get(CONSUMER_TIMEOUT, 0)
     return {
+        "active": True,
+        "consumer_timeout": timeout_ms or view.amqp.node.context.consumer_timeout_ms,
         "consumer_tag": consumer.name,
         "queue": {"name": consumer.queue_name, "vhost": connection["vhost"]},
         "channel_details": {
