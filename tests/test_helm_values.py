@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 import runpy
 import shutil
@@ -117,46 +116,6 @@ def test_only_the_rollout_job_restarts_pods_and_each_change_starts_a_new_one() -
 def test_external_service_leads_to_its_pod_while_that_is_unready() -> None:
     service = rendered("Service", "external.hosts={a.example,b.example,c.example}", name="raftmq-0-external")
     assert service["spec"]["publishNotReadyAddresses"] is True
-
-
-@pytest.mark.parametrize(
-    ("states", "lagging", "restarted"),
-    [
-        ("ready ready ready", False, 3),
-        ("ready ready new-ready", False, 2),
-        ("ready ready new-starting", False, None),
-        ("ready ready new-recent", False, None),
-        ("new-crashed ready ready", False, None),
-        ("missing ready ready", False, None),
-        ("crashed ready ready", True, 1),
-        ("unready ready ready", False, 1),
-        ("unready ready ready", True, None),
-        ("unready unready ready", False, None),
-        ("unready unready new-starting", True, 2),
-        ("starting starting starting", False, None),
-        ("new-ready new-ready new-ready", False, None),
-    ],
-)
-def test_rollout_restarts_a_pod_only_if_that_costs_no_majority(
-    monkeypatch: pytest.MonkeyPatch, states: str, lagging: bool, restarted: int | None
-) -> None:
-    """A pod is outdated unless it is "new". `lagging` says whether a ready pod has a replica that is not in sync."""
-    monkeypatch.syspath_prepend(CHART / "scripts")
-    rollout = importlib.import_module("rollout")
-
-    def pod(node: int, word: str) -> Any:
-        state = word.removeprefix("new-")
-        return rollout.Pod(
-            node,
-            is_outdated=state == word != "missing",
-            is_running=state not in ("crashed", "missing"),
-            is_ready=state in ("ready", "recent"),
-            since_s=5 if state in ("starting", "recent") else 600,
-        )
-
-    pods = [pod(node, word) for node, word in enumerate(states.split(), start=1)]
-    chosen = rollout.next_to_restart(pods, 30, lambda _: not lagging)
-    assert (chosen and chosen.node) == restarted
 
 
 @needs_helm

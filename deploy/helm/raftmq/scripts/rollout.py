@@ -48,7 +48,7 @@ def read_pod(release: str, node: int, revision: str) -> Pod:
         node,
         pod["metadata"]["uid"],
         is_outdated=pod["metadata"]["labels"]["controller-revision-hash"] != revision,
-        is_running=is_ready or any("running" in one["state"] for one in status.get("containerStatuses", ())),
+        is_running=is_ready or any("running" in one.get("state", {}) for one in status.get("containerStatuses", ())),
         is_ready=is_ready,
         since_s=(datetime.now(UTC) - since).total_seconds(),
     )
