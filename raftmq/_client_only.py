@@ -9,7 +9,7 @@ from types import ModuleType
 FULL_PACKAGE_ONLY = frozenset(
     f"raftmq.{name}"
     for name in (
-        "cli", "config", "mirror", "node", "protocols", "pytest_plugin", "server", "sim", "testing",
+        "cli", "config", "definitions_file", "mirror", "node", "protocols", "pytest_plugin", "server", "sim", "testing",
         "core.consumer_groups", "core.exchanges", "core.metadata", "core.partition", "core.state_machine_factory",
         "core.transactions",
     )

@@ -30,7 +30,7 @@ class DefinitionAdmin(AdminApiBase):
     async def apply_definitions(
         self, definitions: Sequence[Any], *, update: bool = False, allow_deletion: bool = False, dry_run: bool = False
     ) -> list[AppliedDefinition]:
-        """Create what the cluster lacks of `definitions`, which ``raftmq.load_definitions`` reads from a file.
+        """Create what the cluster lacks of `definitions`, which ``raftmq.definitions_file`` reads from a file.
 
         With `update`, also change the resources that differ. A change that would delete existing messages needs
         `allow_deletion`. One failure does not stop the other resources, and its error is raised at the end. With

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, replace
 from functools import partial
-from os import PathLike
 from pathlib import Path
 
 from raftmq.common import rpc_methods
@@ -61,18 +59,6 @@ def load_any_format(file: Path, on_skipped: Callable[[str], None]) -> list[Resou
         return export_resources(export_schema.validate_definitions(document), on_skipped)
     except ValueError as error:
         raise ConfigError(str(file), [str(error)]) from None
-
-
-def load_for_program(file: str | PathLike[str]) -> list[Resource]:
-    """Read a file like ``load_any_format``, with the errors and warnings of the Python client."""
-    skipped: list[str] = []
-    try:
-        resources = load_any_format(Path(file), skipped.append)
-    except ConfigError as error:
-        raise InvalidArgument(str(error), field="file") from None
-    for text in skipped:
-        warnings.warn(f"{file}: {text}", stacklevel=3)
-    return resources
 
 
 def export_resources(

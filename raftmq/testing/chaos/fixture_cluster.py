@@ -11,8 +11,8 @@ from typing import Any, Self
 from rich.console import Console
 
 from raftmq.client.blocking.loop_thread import LoopThread
+from raftmq.definitions_file import load_definitions
 from raftmq.errors import RaftmqError
-from raftmq.server.definitions.rabbitmq_resources import load_for_program
 from raftmq.testing.chaos import faults, proxies
 from raftmq.testing.chaos.cluster_reset import delete_what_applications_create, describe_contents
 from raftmq.testing.chaos.cluster_setup import START_SECONDS, Settings, start_cluster
@@ -97,7 +97,7 @@ class ScriptedCluster:
     def apply(self, definitions: str | PathLike[str], *, update: bool = False) -> None:
         """Create what a definitions file lists. With `update`, change what differs, even if that deletes messages."""
         admin = self._run_context.admin.admin
-        self._thread.run(admin.apply_definitions(load_for_program(definitions), update=update, allow_deletion=update))
+        self._thread.run(admin.apply_definitions(load_definitions(definitions), update=update, allow_deletion=update))
 
     def leader(self, topic: str, partition: int = 0) -> int:
         """Return the node that leads a partition. If an election is in progress, wait for it."""

@@ -11,6 +11,7 @@ import pytest
 
 import raftmq
 from raftmq.cli.exit_codes import ExitCode
+from raftmq.definitions_file import load_definitions
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from tests.cli.conftest import Command
 from tests.integration.workload import until
@@ -94,16 +95,16 @@ async def test_update_leaves_a_resource_alone_if_part_of_it_cannot_change(
 async def test_client_deletes_messages_only_if_it_is_allowed_to(cluster: Cluster, write: Write) -> None:
     async with raftmq.connect(cluster.addresses) as client:
         apply = client.admin.apply_definitions
-        await apply(raftmq.load_definitions(write(topics={"jobs": {"partitions": 1}})))
+        await apply(load_definitions(write(topics={"jobs": {"partitions": 1}})))
         await client.send_once("jobs", [raftmq.NewRecord(b"1", id="1")])
         groups = {"late": {"start": "latest", "retention": "delete_on_ack"}}
         file = write(topics={"jobs": {"settings": {"retention": "1h"}, "queue_groups": groups}})
         with pytest.raises(PreconditionFailed, match="could delete messages"):
-            await apply(raftmq.load_definitions(file), update=True)
-        results = await apply(raftmq.load_definitions(file), update=True, allow_deletion=True)
+            await apply(load_definitions(file), update=True)
+        results = await apply(load_definitions(file), update=True, allow_deletion=True)
         assert states(results) == {"topic jobs": "updated", "queue group late of topic jobs": "created"}
     with pytest.raises(InvalidArgument, check=field("file")):
-        raftmq.load_definitions(write(topic={}))
+        load_definitions(write(topic={}))
 
 
 async def test_update_sets_only_the_passwords_and_policies_that_differ(cluster: Cluster, write: Write) -> None:
@@ -111,7 +112,7 @@ async def test_update_sets_only_the_passwords_and_policies_that_differ(cluster: 
 
         async def update(*users: dict[str, Any], length: int = 1) -> dict[str, str]:
             file = write(users=list(users), policies=[policy("short", "^jobs", {"max-length": length})])
-            return states(await client.admin.apply_definitions(raftmq.load_definitions(file), update=True))
+            return states(await client.admin.apply_definitions(load_definitions(file), update=True))
 
         hashed, plain = user("ann", "first secret"), {"name": "bob", "password": "first secret"}
         assert set((await update(hashed, plain)).values()) == {"created"}
