@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all overload upgrade life clients slow sim mutants release-check fuzz bench soak chaos toxiproxy seaweedfs helm verify fix proto stubs console docs clean
+.PHONY: help demo test test-all overload upgrade life clients slow sim mutants release-check fuzz bench soak chaos toxiproxy seaweedfs helm promtool verify fix proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -177,6 +177,13 @@ helm: $(HELM) ## Install Helm, which tests of the chart use; needs micromamba
 
 $(HELM):
 	@micromamba create --yes --quiet --prefix $$PWD/.tools/helm --override-channels --channel conda-forge kubernetes-helm=4.2
+
+PROMTOOL := .tools/prometheus/bin/promtool
+
+promtool: $(PROMTOOL) ## Install promtool, which tests of the alert rules use; needs micromamba
+
+$(PROMTOOL):
+	@micromamba create --yes --quiet --prefix $$PWD/.tools/prometheus --override-channels --channel conda-forge prometheus
 
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK := .tools/keycloak/bin/kc.sh

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+PROMTOOL = shutil.which(Path(__file__).parents[1] / ".tools/prometheus/bin/promtool") or shutil.which("promtool")
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed: it comes with Prometheus"),
+    pytest.mark.skipif(not PROMTOOL, reason="promtool is not installed: 'make promtool' installs it"),
 ]
 
 RULES = Path(__file__).parents[1] / "deploy/prometheus/alerts.yml"
@@ -43,5 +44,5 @@ def test_only_the_expected_alert_fires_after_twenty_minutes(tmp_path: Path, seri
     inputs = [{"series": name, "values": values} for name, values in series.items()]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
     (file := tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": [test]}))
-    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
+    done = subprocess.run([PROMTOOL, "test", "rules", file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

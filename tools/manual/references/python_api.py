@@ -36,7 +36,7 @@ def pages() -> dict[str, str]:
             "Start with `raftmq.connect`. The [Python guide](../../build/python.md) has an example of each "
             "class, and [Errors](../errors.md) lists the exceptions of `raftmq.errors`. `raftmq.__version__` is the "
             "version of the installed package.",
-            main,
+            [*main, Name("load_definitions", "raftmq.definitions_file")],
         ),
         "docs/reference/python/administration.md": _page(
             "Python administration",
