@@ -178,12 +178,14 @@ helm: $(HELM) ## Install Helm, which tests of the chart use; needs micromamba
 $(HELM):
 	@micromamba create --yes --quiet --prefix $$PWD/.tools/helm --override-channels --channel conda-forge kubernetes-helm=4.2
 
-PROMTOOL := .tools/prometheus/bin/promtool
+PROMTOOL := .tools/prometheus/usr/bin/promtool
 
-promtool: $(PROMTOOL) ## Install promtool, which tests of the alert rules use; needs micromamba
+promtool: $(PROMTOOL) ## Install promtool, which tests of the alert rules use; needs apt-get
 
+# The package is only unpacked, because installing it would start a Prometheus server.
 $(PROMTOOL):
-	@micromamba create --yes --quiet --prefix $$PWD/.tools/prometheus --override-channels --channel conda-forge prometheus
+	@mkdir -p .tools/prometheus
+	@cd .tools/prometheus && apt-get download -qq prometheus && dpkg-deb --extract prometheus_*.deb . && rm prometheus_*.deb
 
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK := .tools/keycloak/bin/kc.sh

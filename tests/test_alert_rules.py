@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-PROMTOOL = shutil.which(Path(__file__).parents[1] / ".tools/prometheus/bin/promtool") or shutil.which("promtool")
+PROMTOOL = shutil.which(Path(__file__).parents[1] / ".tools/prometheus/usr/bin/promtool") or shutil.which("promtool")
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.skipif(not PROMTOOL, reason="promtool is not installed: 'make promtool' installs it"),

@@ -29,7 +29,8 @@ async def _ramp_up(client: Client, *, in_batches: bool, first: int = 0) -> tuple
 
     Return the rate of the last pass, and the number of the next record.
     """
-    numbers = range(first, first + 500)
+    await client.send_all(range(first, first + 1))  # Connecting can take as long as a whole pass.
+    numbers = range(first + 1, first + 500)
     while True:
         send_batches = client.prepare_batches(numbers) if in_batches else None
         began_s = time.perf_counter()

@@ -61,7 +61,12 @@ class Kafka:
 
     @contextmanager
     def consumer(self) -> Iterator[Consumer]:
-        settings = self._servers | {"group.id": new_name(), "auto.offset.reset": "earliest"}
+        """By default, a consumer stops fetching for a second whenever its buffer is full, which flatters raftmq."""
+        settings = self._servers | {
+            "group.id": new_name(),
+            "auto.offset.reset": "earliest",
+            "fetch.queue.backoff.ms": 10,
+        }
         with closing(Consumer(settings)) as consumer:
             yield consumer
 
