@@ -424,7 +424,15 @@ class User(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     SCRAM_CREDENTIALS_FIELD_NUMBER: _builtins.int
     VERIFIERS_FIELD_NUMBER: _builtins.int
+    IS_ADMINISTRATOR_FIELD_NUMBER: _builtins.int
+    HAS_PASSWORD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    is_administrator: _builtins.bool
+    """Whether the user may change users and ACLs, by name in cluster.yml or by an ACL that allows WRITE
+    on the cluster. It is false if ACLs are not enforced.
+    """
+    has_password: _builtins.bool
+    """If false, the user has only access keys."""
     @_builtins.property
     def scram_credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScramCredential]:
         """The SCRAM mechanisms with which the user can log in."""
@@ -439,10 +447,12 @@ class User(_message.Message):
         name: _builtins.str = ...,
         scram_credentials: _abc.Iterable[Global___ScramCredential] | None = ...,
         verifiers: _abc.Iterable[Global___ScramVerifier] | None = ...,
+        is_administrator: _builtins.bool = ...,
+        has_password: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "scram_credentials", b"scram_credentials", "verifiers", b"verifiers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_password", b"has_password", "is_administrator", b"is_administrator", "name", b"name", "scram_credentials", b"scram_credentials", "verifiers", b"verifiers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -850,6 +850,8 @@ class PartitionOffsets(_message.Message):
     POSITION_APPENDED_AT_FIELD_NUMBER: _builtins.int
     GROUP_START_OFFSET_FIELD_NUMBER: _builtins.int
     LAST_STABLE_OFFSET_FIELD_NUMBER: _builtins.int
+    HELD_RECORDS_FIELD_NUMBER: _builtins.int
+    FIRST_HELD_OFFSET_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     log_start_offset: _builtins.int
     high_watermark: _builtins.int
@@ -865,6 +867,12 @@ class PartitionOffsets(_message.Message):
     """
     last_stable_offset: _builtins.int
     """The end of what readers can see now, as in FetchResponse."""
+    held_records: _builtins.int
+    """The number of records before `log_start_offset` that queue groups still hold, such as delayed
+    messages and dead letters. They cannot be fetched.
+    """
+    first_held_offset: _builtins.int
+    """The offset of the first of them. It is unset if there is none."""
     @_builtins.property
     def position_appended_at(self) -> _timestamp_pb2.Timestamp:
         """The append time of the record in `positions`, if it exists."""
@@ -880,13 +888,20 @@ class PartitionOffsets(_message.Message):
         position_appended_at: _timestamp_pb2.Timestamp | None = ...,
         group_start_offset: _builtins.int = ...,
         last_stable_offset: _builtins.int = ...,
+        held_records: _builtins.int = ...,
+        first_held_offset: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_offset_appended_at", b"_offset_appended_at", "offset_appended_at", b"offset_appended_at", "position_appended_at", b"position_appended_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_held_offset", b"_first_held_offset", "_offset_appended_at", b"_offset_appended_at", "first_held_offset", b"first_held_offset", "offset_appended_at", b"offset_appended_at", "position_appended_at", b"position_appended_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset_appended_at", b"_offset_appended_at", "group_start_offset", b"group_start_offset", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "offset_appended_at", b"offset_appended_at", "partition", b"partition", "position_appended_at", b"position_appended_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_held_offset", b"_first_held_offset", "_offset_appended_at", b"_offset_appended_at", "first_held_offset", b"first_held_offset", "group_start_offset", b"group_start_offset", "held_records", b"held_records", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "offset_appended_at", b"offset_appended_at", "partition", b"partition", "position_appended_at", b"position_appended_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__first_held_offset: _TypeAlias = _typing.Literal["first_held_offset"]  # noqa: Y015
+    _WhichOneofArgType__first_held_offset: _TypeAlias = _typing.Literal["_first_held_offset", b"_first_held_offset"]  # noqa: Y015
     _WhichOneofReturnType__offset_appended_at: _TypeAlias = _typing.Literal["offset_appended_at"]  # noqa: Y015
     _WhichOneofArgType__offset_appended_at: _TypeAlias = _typing.Literal["_offset_appended_at", b"_offset_appended_at"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first_held_offset) -> _WhichOneofReturnType__first_held_offset | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__offset_appended_at) -> _WhichOneofReturnType__offset_appended_at | None: ...
 
 Global___PartitionOffsets: _TypeAlias = PartitionOffsets  # noqa: Y015

@@ -141,6 +141,7 @@ class ClusterNode(_message.Message):
     DISK_LEVEL_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    DRAIN_OPERATION_ID_FIELD_NUMBER: _builtins.int
     boot_count: _builtins.int
     led_partitions: _builtins.int
     replicas: _builtins.int
@@ -151,6 +152,8 @@ class ClusterNode(_message.Message):
     """It is drained, or being drained: it gets nothing new."""
     max_cluster_version: _builtins.int
     """The newest cluster version that the node supports, as of its registration."""
+    drain_operation_id: _builtins.int
+    """The operation that is draining it, or 0 if none is running."""
     @_builtins.property
     def info(self) -> _broker_pb2.NodeInfo: ...
     @_builtins.property
@@ -169,10 +172,11 @@ class ClusterNode(_message.Message):
         disk_level: Global___DiskLevel.ValueType = ...,
         leaving: _builtins.bool = ...,
         max_cluster_version: _builtins.int = ...,
+        drain_operation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "last_heard", b"last_heard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "controller_voter", b"controller_voter", "disk_level", b"disk_level", "info", b"info", "last_heard", b"last_heard", "leaving", b"leaving", "led_partitions", b"led_partitions", "max_cluster_version", b"max_cluster_version", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_count", b"boot_count", "controller_voter", b"controller_voter", "disk_level", b"disk_level", "drain_operation_id", b"drain_operation_id", "info", b"info", "last_heard", b"last_heard", "leaving", b"leaving", "led_partitions", b"led_partitions", "max_cluster_version", b"max_cluster_version", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -400,6 +404,7 @@ class NodeView(_message.Message):
     CLIENT_CERTIFICATES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PROBLEMS_FIELD_NUMBER: _builtins.int
     PROBATION_NODE_IDS_FIELD_NUMBER: _builtins.int
+    DAMAGE_REPORTS_FIELD_NUMBER: _builtins.int
     software_version: _builtins.str
     """The raftmq version that it runs."""
     metadata_index: _builtins.int
@@ -466,6 +471,10 @@ class NodeView(_message.Message):
     def probation_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes that keep falling behind it, and that it leaves out of the in-sync replicas until they are steady."""
 
+    @_builtins.property
+    def damage_reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___DamageReport]:
+        """The same problems as `damage`, each with the partition that it concerns."""
+
     def __init__(
         self,
         *,
@@ -489,14 +498,44 @@ class NodeView(_message.Message):
         client_certificates: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
         certificate_problems: _abc.Iterable[_builtins.str] | None = ...,
         probation_node_ids: _abc.Iterable[_builtins.int] | None = ...,
+        damage_reports: _abc.Iterable[Global___DamageReport] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires", b"certificate_expires", "saturation", b"saturation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_both", b"accepts_both", "certificate_expires", b"certificate_expires", "certificate_problems", b"certificate_problems", "client_certificates", b"client_certificates", "damage", b"damage", "enforces_permissions", b"enforces_permissions", "links", b"links", "metadata_index", b"metadata_index", "missing_rules", b"missing_rules", "nameless_clients", b"nameless_clients", "open", b"open", "plain_text_clients", b"plain_text_clients", "probation_node_ids", b"probation_node_ids", "restraints", b"restraints", "saturation", b"saturation", "slow_sync_ms", b"slow_sync_ms", "software_version", b"software_version", "suspect", b"suspect", "time_ms", b"time_ms", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_both", b"accepts_both", "certificate_expires", b"certificate_expires", "certificate_problems", b"certificate_problems", "client_certificates", b"client_certificates", "damage", b"damage", "damage_reports", b"damage_reports", "enforces_permissions", b"enforces_permissions", "links", b"links", "metadata_index", b"metadata_index", "missing_rules", b"missing_rules", "nameless_clients", b"nameless_clients", "open", b"open", "plain_text_clients", b"plain_text_clients", "probation_node_ids", b"probation_node_ids", "restraints", b"restraints", "saturation", b"saturation", "slow_sync_ms", b"slow_sync_ms", "software_version", b"software_version", "suspect", b"suspect", "time_ms", b"time_ms", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeView: _TypeAlias = NodeView  # noqa: Y015
+
+@_typing.final
+class DamageReport(_message.Message):
+    """Damage that a node could not repair."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """A sentence that describes the damage, and what to do."""
+    topic: _builtins.str
+    """It is empty if the damage is not in a partition, such as in the metadata."""
+    partition: _builtins.int
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        partition: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DamageReport: _TypeAlias = DamageReport  # noqa: Y015
 
 @_typing.final
 class Saturation(_message.Message):

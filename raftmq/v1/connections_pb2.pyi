@@ -145,6 +145,7 @@ class Connection(_message.Message):
     OLDEST_UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     CONSUMERS_FIELD_NUMBER: _builtins.int
     CONSUMER_COUNT_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     VHOST_FIELD_NUMBER: _builtins.int
     CHANNELS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -186,6 +187,12 @@ class Connection(_message.Message):
         """At most 100, starting with the one that has the oldest unacknowledged message."""
 
     @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 consumer groups whose heartbeats it has carried in the last 30 seconds. A fetch names no
+        group, and a member may fetch through other connections.
+        """
+
+    @_builtins.property
     def channels(self) -> _containers.RepeatedCompositeFieldContainer[Global___Channel]:
         """Set only with `include_channels`, and only by nodes of API level 15 or later."""
 
@@ -208,12 +215,13 @@ class Connection(_message.Message):
         oldest_unacknowledged: _duration_pb2.Duration | None = ...,
         consumers: _abc.Iterable[Global___Consumer] | None = ...,
         consumer_count: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
         vhost: _builtins.str = ...,
         channels: _abc.Iterable[Global___Channel] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["connected_for", b"connected_for", "idle_for", b"idle_for", "oldest_unacknowledged", b"oldest_unacknowledged"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "channels", b"channels", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user", "vhost", b"vhost"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "channels", b"channels", "client_name", b"client_name", "connected_for", b"connected_for", "consumer_count", b"consumer_count", "consumers", b"consumers", "delivered", b"delivered", "delivered_per_s", b"delivered_per_s", "groups", b"groups", "id", b"id", "idle_for", b"idle_for", "node_id", b"node_id", "oldest_unacknowledged", b"oldest_unacknowledged", "protocol", b"protocol", "published", b"published", "published_per_s", b"published_per_s", "unacknowledged", b"unacknowledged", "user", b"user", "vhost", b"vhost"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -334,7 +334,8 @@ class NodeOverview(_message.Message):
     rack: _builtins.str
     state: _builtins.str
     """One of "up", "away" (down: no node hears it), "unheard" (running, but not answering the node
-    called), "fenced", "drained" or "outside" (not a member yet).
+    called), "fenced", "draining", "drained" (it has no replicas left, and can be removed) or
+    "outside" (not a member yet).
     """
     is_controller: _builtins.bool
     led_partitions: _builtins.int
@@ -598,7 +599,7 @@ class TopicActivity(_message.Message):
     partitions: _builtins.int
     replication_factor: _builtins.int
     records: _builtins.int
-    """Number of readable records."""
+    """Number of stored records, including those that queue groups hold outside the log."""
     records_in_per_s: _builtins.float
     bytes_in_per_s: _builtins.float
     records_out_per_s: _builtins.float
@@ -878,6 +879,7 @@ class QueueActivity(_message.Message):
     FORWARDING_FIELD_NUMBER: _builtins.int
     IS_TRANSIENT_FIELD_NUMBER: _builtins.int
     IS_SHARE_GROUP_FIELD_NUMBER: _builtins.int
+    HAS_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     ready: _builtins.int
@@ -920,6 +922,8 @@ class QueueActivity(_message.Message):
     """Whether it is a transient AMQP queue. Its messages have no partition or offset."""
     is_share_group: _builtins.bool
     """Whether it belongs to a Kafka share group."""
+    has_dead_letters: _builtins.bool
+    """Whether some dead letters are not on their way to a destination, which raises an alert."""
     @_builtins.property
     def unattended_for(self) -> _duration_pb2.Duration:
         """How long messages have been ready with none delivered. It is set only once that is longer than
@@ -983,10 +987,11 @@ class QueueActivity(_message.Message):
         forwarding: _builtins.int = ...,
         is_transient: _builtins.bool = ...,
         is_share_group: _builtins.bool = ...,
+        has_dead_letters: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_age", b"oldest_age", "state_for", b"state_for", "stuck_message", b"stuck_message", "unattended_for", b"unattended_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_s", b"acknowledged_per_s", "consumers", b"consumers", "dead_letter_sources", b"dead_letter_sources", "declared_name", b"declared_name", "delayed", b"delayed", "discarded", b"discarded", "forwarding", b"forwarding", "group", b"group", "is_busy", b"is_busy", "is_share_group", b"is_share_group", "is_transient", b"is_transient", "leased", b"leased", "oldest_age", b"oldest_age", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "published_per_s", b"published_per_s", "ready", b"ready", "redelivered_per_s", b"redelivered_per_s", "state", b"state", "state_for", b"state_for", "stuck_message", b"stuck_message", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_s", b"acknowledged_per_s", "consumers", b"consumers", "dead_letter_sources", b"dead_letter_sources", "declared_name", b"declared_name", "delayed", b"delayed", "discarded", b"discarded", "forwarding", b"forwarding", "group", b"group", "has_dead_letters", b"has_dead_letters", "is_busy", b"is_busy", "is_share_group", b"is_share_group", "is_transient", b"is_transient", "leased", b"leased", "oldest_age", b"oldest_age", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "published_per_s", b"published_per_s", "ready", b"ready", "redelivered_per_s", b"redelivered_per_s", "state", b"state", "state_for", b"state_for", "stuck_message", b"stuck_message", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1183,6 +1188,7 @@ class ExplainResponse(_message.Message):
     EVIDENCE_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
     IS_CUT_OFF_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     level: Global___HealthLevel.ValueType
     cause: _builtins.str
     """A sentence that gives the state and its cause."""
@@ -1190,6 +1196,8 @@ class ExplainResponse(_message.Message):
     """The responding node reaches no majority, so it cannot tell dead nodes from a network partition.
     Another node may know better.
     """
+    kind: _builtins.str
+    """The kind of problem, as in Concern. It is empty if the level is HEALTHY."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1209,10 +1217,11 @@ class ExplainResponse(_message.Message):
         evidence: _abc.Iterable[_builtins.str] | None = ...,
         steps: _abc.Iterable[Global___NextStep] | None = ...,
         is_cut_off: _builtins.bool = ...,
+        kind: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "evidence", b"evidence", "header", b"header", "is_cut_off", b"is_cut_off", "level", b"level", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "evidence", b"evidence", "header", b"header", "is_cut_off", b"is_cut_off", "kind", b"kind", "level", b"level", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1376,9 +1385,7 @@ class SearchRecordsRequest(_message.Message):
     limit: _builtins.int
     """Maximum number of records to return, up to 1,000. 0 means 100."""
     key: _builtins.bytes
-    """Match only records with exactly this key. The key's own partition is scanned first. The others
-    are scanned only if it has no match, and are otherwise returned in `rest`.
-    """
+    """Match only records with exactly this key."""
     oldest_first: _builtins.bool
     """Scan from the oldest record forwards instead of from the newest backwards."""
     preview_bytes: _builtins.int
@@ -1539,8 +1546,8 @@ class ScanPartitionRequest(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def search(self) -> Global___SearchRecordsRequest:
-        """The search, with exactly one range that has an end. Its `partitions`, `since` and `until` are
-        ignored.
+        """The search, with exactly one range that has an end. Its `partitions` are ignored. Its `since`
+        and `until` apply only to the records that queues hold outside the log.
         """
 
     def __init__(
@@ -1638,7 +1645,7 @@ Global___FoundKey: _TypeAlias = FoundKey  # noqa: Y015
 
 @_typing.final
 class FindKeyResponse(_message.Message):
-    """In each topic, only the newest 10,000 records of the key's own partition are searched."""
+    """In each topic, only the newest 10,000 records of each partition are searched."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1708,6 +1715,7 @@ class Concern(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     urgency: Global___Urgency.ValueType
     title: _builtins.str
     """What is wrong, in a few words."""
@@ -1719,6 +1727,10 @@ class Concern(_message.Message):
     transaction: _builtins.str
     topic: _builtins.str
     remedy: Global___Remedy.ValueType
+    kind: _builtins.str
+    """The kind of problem, such as "node_down" or "dead_letters". Unlike the texts, it does not change
+    between releases.
+    """
     @_builtins.property
     def lasting(self) -> _duration_pb2.Duration:
         """How long the condition has lasted, if known."""
@@ -1743,10 +1755,11 @@ class Concern(_message.Message):
         transaction: _builtins.str = ...,
         topic: _builtins.str = ...,
         remedy: Global___Remedy.ValueType = ...,
+        kind: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lasting", b"lasting", "node_id", b"node_id", "partition", b"partition", "queue", b"queue", "subject", b"subject", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "group", b"group", "lasting", b"lasting", "node_id", b"node_id", "partition", b"partition", "queue", b"queue", "remedy", b"remedy", "subject", b"subject", "title", b"title", "topic", b"topic", "transaction", b"transaction", "urgency", b"urgency"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "group", b"group", "kind", b"kind", "lasting", b"lasting", "node_id", b"node_id", "partition", b"partition", "queue", b"queue", "remedy", b"remedy", "subject", b"subject", "title", b"title", "topic", b"topic", "transaction", b"transaction", "urgency", b"urgency"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["partition", "group", "queue", "node_id", "transaction", "topic"]  # noqa: Y015
     _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
@@ -1825,9 +1838,12 @@ class ListConcernsResponse(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     SHORT_FIELD_NUMBER: _builtins.int
+    INTERNAL_PARTITIONS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
     topics: _builtins.int
     partitions: _builtins.int
+    internal_partitions: _builtins.int
+    """The partitions of internal topics. `partitions` omits them, but the nodes' counts include them."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1853,10 +1869,11 @@ class ListConcernsResponse(_message.Message):
         topics: _builtins.int = ...,
         partitions: _builtins.int = ...,
         short: Global___ShortPartitions | None = ...,
+        internal_partitions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "short", b"short"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concerns", b"concerns", "header", b"header", "nodes", b"nodes", "notices", b"notices", "partitions", b"partitions", "short", b"short", "topics", b"topics", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concerns", b"concerns", "header", b"header", "internal_partitions", b"internal_partitions", "nodes", b"nodes", "notices", b"notices", "partitions", b"partitions", "short", b"short", "topics", b"topics", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -168,7 +168,7 @@ class MonitoringServicer:
 
     def SearchRecords(self, request, context):
         """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-        the matches.
+        the matches. The search includes the records that queues hold outside the log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

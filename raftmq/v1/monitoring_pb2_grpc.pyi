@@ -53,7 +53,7 @@ class MonitoringStub:
     """Returns the history of one record: its append, deliveries, failures and acknowledgements."""
     SearchRecords: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]
     """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-    the matches.
+    the matches. The search includes the records that queues hold outside the log.
     """
     ScanPartition: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]
     """Runs the part of SearchRecords for one partition, on its leader."""
@@ -93,7 +93,7 @@ class MonitoringAsyncStub(MonitoringStub):
     """Returns the history of one record: its append, deliveries, failures and acknowledgements."""
     SearchRecords: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]  # type: ignore[assignment]
     """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-    the matches.
+    the matches. The search includes the records that queues hold outside the log.
     """
     ScanPartition: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]  # type: ignore[assignment]
     """Runs the part of SearchRecords for one partition, on its leader."""
@@ -178,7 +178,7 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.SearchRecordsResponse, _abc.Awaitable[_monitoring_pb2.SearchRecordsResponse]]:
         """Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-        the matches.
+        the matches. The search includes the records that queues hold outside the log.
         """
 
     @_abc_1.abstractmethod

@@ -58,6 +58,7 @@ class MakePlanRequest(_message.Message):
     CHANGE_REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     SET_POLICY_FIELD_NUMBER: _builtins.int
     DELETE_POLICY_FIELD_NUMBER: _builtins.int
+    DELETE_QUEUE_FIELD_NUMBER: _builtins.int
     delete_topic: _builtins.str
     """The name of the topic."""
     @_builtins.property
@@ -122,6 +123,12 @@ class MakePlanRequest(_message.Message):
     def set_policy(self) -> _admin_pb2.SetPolicyRequest: ...
     @_builtins.property
     def delete_policy(self) -> _admin_pb2.DeletePolicyRequest: ...
+    @_builtins.property
+    def delete_queue(self) -> _monitoring_pb2.QueueSubject:
+        """Deletes an AMQP or SQS queue as its own clients would, with its messages and bindings. The
+        group is "amqp" or "sqs".
+        """
+
     def __init__(
         self,
         *,
@@ -152,12 +159,13 @@ class MakePlanRequest(_message.Message):
         change_replication_factor: _cluster_pb2.ChangeReplicationFactorRequest | None = ...,
         set_policy: _admin_pb2.SetPolicyRequest | None = ...,
         delete_policy: _admin_pb2.DeletePolicyRequest | None = ...,
+        delete_queue: _monitoring_pb2.QueueSubject | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue", b"delete_queue", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_transaction", b"abort_transaction", "add_node", b"add_node", "alter_queue_group", b"alter_queue_group", "alter_topic", b"alter_topic", "balance", b"balance", "bind", b"bind", "cancel_operation", b"cancel_operation", "change", b"change", "change_replication_factor", b"change_replication_factor", "close_breaker", b"close_breaker", "create_queue_group", b"create_queue_group", "create_topic", b"create_topic", "declare_exchange", b"declare_exchange", "delete_consumer_group", b"delete_consumer_group", "delete_exchange", b"delete_exchange", "delete_policy", b"delete_policy", "delete_queue", b"delete_queue", "delete_queue_group", b"delete_queue_group", "delete_topic", b"delete_topic", "drain_node", b"drain_node", "drop", b"drop", "move_back", b"move_back", "move_replica", b"move_replica", "purge", b"purge", "redrive", b"redrive", "reset_offsets", b"reset_offsets", "set_policy", b"set_policy", "transfer_leader", b"transfer_leader", "unbind", b"unbind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["create_topic", "alter_topic", "delete_topic", "create_queue_group", "alter_queue_group", "delete_queue_group", "close_breaker", "redrive", "drop", "reset_offsets", "delete_consumer_group", "declare_exchange", "delete_exchange", "bind", "unbind", "drain_node", "add_node", "move_replica", "transfer_leader", "balance", "cancel_operation", "abort_transaction", "purge", "move_back", "change_replication_factor", "set_policy", "delete_policy"]  # noqa: Y015
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["create_topic", "alter_topic", "delete_topic", "create_queue_group", "alter_queue_group", "delete_queue_group", "close_breaker", "redrive", "drop", "reset_offsets", "delete_consumer_group", "declare_exchange", "delete_exchange", "bind", "unbind", "drain_node", "add_node", "move_replica", "transfer_leader", "balance", "cancel_operation", "abort_transaction", "purge", "move_back", "change_replication_factor", "set_policy", "delete_policy", "delete_queue"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
