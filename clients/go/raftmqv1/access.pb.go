@@ -873,7 +873,12 @@ type User struct {
 	// The SCRAM mechanisms with which the user can log in.
 	ScramCredentials []*ScramCredential `protobuf:"bytes,2,rep,name=scram_credentials,json=scramCredentials,proto3" json:"scram_credentials,omitempty"`
 	// Set only with `include_verifiers`.
-	Verifiers     []*ScramVerifier `protobuf:"bytes,3,rep,name=verifiers,proto3" json:"verifiers,omitempty"`
+	Verifiers []*ScramVerifier `protobuf:"bytes,3,rep,name=verifiers,proto3" json:"verifiers,omitempty"`
+	// Whether the user may change users and ACLs, by name in cluster.yml or by an ACL that allows WRITE
+	// on the cluster. It is false if ACLs are not enforced.
+	IsAdministrator bool `protobuf:"varint,4,opt,name=is_administrator,json=isAdministrator,proto3" json:"is_administrator,omitempty"`
+	// If false, the user has only access keys.
+	HasPassword   bool `protobuf:"varint,5,opt,name=has_password,json=hasPassword,proto3" json:"has_password,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -927,6 +932,20 @@ func (x *User) GetVerifiers() []*ScramVerifier {
 		return x.Verifiers
 	}
 	return nil
+}
+
+func (x *User) GetIsAdministrator() bool {
+	if x != nil {
+		return x.IsAdministrator
+	}
+	return false
+}
+
+func (x *User) GetHasPassword() bool {
+	if x != nil {
+		return x.HasPassword
+	}
+	return false
 }
 
 // The parts of a ScramVerifier that are not secret.
@@ -1417,11 +1436,13 @@ const file_raftmq_v1_access_proto_rawDesc = "" +
 	"\x11ListUsersResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12%\n" +
 	"\x05users\x18\x02 \x03(\v2\x0f.raftmq.v1.UserR\x05users\x12#\n" +
-	"\rhas_verifiers\x18\x03 \x01(\bR\fhasVerifiers\"\x9b\x01\n" +
+	"\rhas_verifiers\x18\x03 \x01(\bR\fhasVerifiers\"\xe9\x01\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12G\n" +
 	"\x11scram_credentials\x18\x02 \x03(\v2\x1a.raftmq.v1.ScramCredentialR\x10scramCredentials\x126\n" +
-	"\tverifiers\x18\x03 \x03(\v2\x18.raftmq.v1.ScramVerifierR\tverifiers\"O\n" +
+	"\tverifiers\x18\x03 \x03(\v2\x18.raftmq.v1.ScramVerifierR\tverifiers\x12)\n" +
+	"\x10is_administrator\x18\x04 \x01(\bR\x0fisAdministrator\x12!\n" +
+	"\fhas_password\x18\x05 \x01(\bR\vhasPassword\"O\n" +
 	"\x0fScramCredential\x12\x1c\n" +
 	"\tmechanism\x18\x01 \x01(\tR\tmechanism\x12\x1e\n" +
 	"\n" +

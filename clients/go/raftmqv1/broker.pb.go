@@ -1540,8 +1540,13 @@ type PartitionOffsets struct {
 	GroupStartOffset uint64 `protobuf:"varint,7,opt,name=group_start_offset,json=groupStartOffset,proto3" json:"group_start_offset,omitempty"`
 	// The end of what readers can see now, as in FetchResponse.
 	LastStableOffset uint64 `protobuf:"varint,8,opt,name=last_stable_offset,json=lastStableOffset,proto3" json:"last_stable_offset,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The number of records before `log_start_offset` that queue groups still hold, such as delayed
+	// messages and dead letters. They cannot be fetched.
+	HeldRecords uint64 `protobuf:"varint,9,opt,name=held_records,json=heldRecords,proto3" json:"held_records,omitempty"`
+	// The offset of the first of them. It is unset if there is none.
+	FirstHeldOffset *uint64 `protobuf:"varint,10,opt,name=first_held_offset,json=firstHeldOffset,proto3,oneof" json:"first_held_offset,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PartitionOffsets) Reset() {
@@ -1626,6 +1631,20 @@ func (x *PartitionOffsets) GetGroupStartOffset() uint64 {
 func (x *PartitionOffsets) GetLastStableOffset() uint64 {
 	if x != nil {
 		return x.LastStableOffset
+	}
+	return 0
+}
+
+func (x *PartitionOffsets) GetHeldRecords() uint64 {
+	if x != nil {
+		return x.HeldRecords
+	}
+	return 0
+}
+
+func (x *PartitionOffsets) GetFirstHeldOffset() uint64 {
+	if x != nil && x.FirstHeldOffset != nil {
+		return *x.FirstHeldOffset
 	}
 	return 0
 }
@@ -3133,7 +3152,7 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"appendedAt\x12\x1c\n" +
 	"\tpositions\x18\x04 \x03(\x04R\tpositions\x12\x19\n" +
 	"\btopic_id\x18\x05 \x01(\x04R\atopicId\x12%\n" +
-	"\x0fas_far_as_known\x18\x06 \x01(\bR\fasFarAsKnown\"\x98\x03\n" +
+	"\x0fas_far_as_known\x18\x06 \x01(\bR\fasFarAsKnown\"\x82\x04\n" +
 	"\x10PartitionOffsets\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12(\n" +
 	"\x10log_start_offset\x18\x02 \x01(\x04R\x0elogStartOffset\x12%\n" +
@@ -3142,8 +3161,12 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\x12offset_appended_at\x18\x05 \x01(\x04H\x00R\x10offsetAppendedAt\x88\x01\x01\x12L\n" +
 	"\x14position_appended_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x12positionAppendedAt\x12,\n" +
 	"\x12group_start_offset\x18\a \x01(\x04R\x10groupStartOffset\x12,\n" +
-	"\x12last_stable_offset\x18\b \x01(\x04R\x10lastStableOffsetB\x15\n" +
-	"\x13_offset_appended_at\"\x85\x01\n" +
+	"\x12last_stable_offset\x18\b \x01(\x04R\x10lastStableOffset\x12!\n" +
+	"\fheld_records\x18\t \x01(\x04R\vheldRecords\x12/\n" +
+	"\x11first_held_offset\x18\n" +
+	" \x01(\x04H\x01R\x0ffirstHeldOffset\x88\x01\x01B\x15\n" +
+	"\x13_offset_appended_atB\x14\n" +
+	"\x12_first_held_offset\"\x85\x01\n" +
 	"\x13ListOffsetsResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12;\n" +
 	"\n" +

@@ -265,8 +265,10 @@ type ClusterNode struct {
 	Leaving bool `protobuf:"varint,8,opt,name=leaving,proto3" json:"leaving,omitempty"`
 	// The newest cluster version that the node supports, as of its registration.
 	MaxClusterVersion uint32 `protobuf:"varint,9,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The operation that is draining it, or 0 if none is running.
+	DrainOperationId uint64 `protobuf:"varint,10,opt,name=drain_operation_id,json=drainOperationId,proto3" json:"drain_operation_id,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ClusterNode) Reset() {
@@ -358,6 +360,13 @@ func (x *ClusterNode) GetLeaving() bool {
 func (x *ClusterNode) GetMaxClusterVersion() uint32 {
 	if x != nil {
 		return x.MaxClusterVersion
+	}
+	return 0
+}
+
+func (x *ClusterNode) GetDrainOperationId() uint64 {
+	if x != nil {
+		return x.DrainOperationId
 	}
 	return 0
 }
@@ -743,8 +752,10 @@ type NodeView struct {
 	CertificateProblems []string `protobuf:"bytes,19,rep,name=certificate_problems,json=certificateProblems,proto3" json:"certificate_problems,omitempty"`
 	// The nodes that keep falling behind it, and that it leaves out of the in-sync replicas until they are steady.
 	ProbationNodeIds []uint32 `protobuf:"varint,20,rep,packed,name=probation_node_ids,json=probationNodeIds,proto3" json:"probation_node_ids,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The same problems as `damage`, each with the partition that it concerns.
+	DamageReports []*DamageReport `protobuf:"bytes,21,rep,name=damage_reports,json=damageReports,proto3" json:"damage_reports,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeView) Reset() {
@@ -917,6 +928,76 @@ func (x *NodeView) GetProbationNodeIds() []uint32 {
 	return nil
 }
 
+func (x *NodeView) GetDamageReports() []*DamageReport {
+	if x != nil {
+		return x.DamageReports
+	}
+	return nil
+}
+
+// Damage that a node could not repair.
+type DamageReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A sentence that describes the damage, and what to do.
+	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
+	// It is empty if the damage is not in a partition, such as in the metadata.
+	Topic         string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partition     uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DamageReport) Reset() {
+	*x = DamageReport{}
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DamageReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DamageReport) ProtoMessage() {}
+
+func (x *DamageReport) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DamageReport.ProtoReflect.Descriptor instead.
+func (*DamageReport) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *DamageReport) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *DamageReport) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *DamageReport) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
 // What a saturated node is short of, and who takes most of it.
 type Saturation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -932,7 +1013,7 @@ type Saturation struct {
 
 func (x *Saturation) Reset() {
 	*x = Saturation{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[8]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -944,7 +1025,7 @@ func (x *Saturation) String() string {
 func (*Saturation) ProtoMessage() {}
 
 func (x *Saturation) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[8]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -957,7 +1038,7 @@ func (x *Saturation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Saturation.ProtoReflect.Descriptor instead.
 func (*Saturation) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{8}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Saturation) GetCpuWaitMs() uint32 {
@@ -1003,7 +1084,7 @@ type UserLoad struct {
 
 func (x *UserLoad) Reset() {
 	*x = UserLoad{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[9]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1015,7 +1096,7 @@ func (x *UserLoad) String() string {
 func (*UserLoad) ProtoMessage() {}
 
 func (x *UserLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[9]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1028,7 +1109,7 @@ func (x *UserLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserLoad.ProtoReflect.Descriptor instead.
 func (*UserLoad) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *UserLoad) GetUser() string {
@@ -1090,7 +1171,7 @@ type Restraint struct {
 
 func (x *Restraint) Reset() {
 	*x = Restraint{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[10]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1102,7 +1183,7 @@ func (x *Restraint) String() string {
 func (*Restraint) ProtoMessage() {}
 
 func (x *Restraint) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[10]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1115,7 +1196,7 @@ func (x *Restraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restraint.ProtoReflect.Descriptor instead.
 func (*Restraint) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Restraint) GetTopic() string {
@@ -1171,7 +1252,7 @@ type DescribeClusterResponse struct {
 
 func (x *DescribeClusterResponse) Reset() {
 	*x = DescribeClusterResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[11]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1183,7 +1264,7 @@ func (x *DescribeClusterResponse) String() string {
 func (*DescribeClusterResponse) ProtoMessage() {}
 
 func (x *DescribeClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[11]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1196,7 +1277,7 @@ func (x *DescribeClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeClusterResponse.ProtoReflect.Descriptor instead.
 func (*DescribeClusterResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DescribeClusterResponse) GetHeader() *ResponseHeader {
@@ -1277,7 +1358,7 @@ type ListReplicasRequest struct {
 
 func (x *ListReplicasRequest) Reset() {
 	*x = ListReplicasRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[12]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1370,7 @@ func (x *ListReplicasRequest) String() string {
 func (*ListReplicasRequest) ProtoMessage() {}
 
 func (x *ListReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[12]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1383,7 @@ func (x *ListReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListReplicasRequest.ProtoReflect.Descriptor instead.
 func (*ListReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListReplicasRequest) GetTopics() []string {
@@ -1359,7 +1440,7 @@ type ReplicaState struct {
 
 func (x *ReplicaState) Reset() {
 	*x = ReplicaState{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[13]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1371,7 +1452,7 @@ func (x *ReplicaState) String() string {
 func (*ReplicaState) ProtoMessage() {}
 
 func (x *ReplicaState) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[13]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1384,7 +1465,7 @@ func (x *ReplicaState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaState.ProtoReflect.Descriptor instead.
 func (*ReplicaState) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReplicaState) GetTopic() string {
@@ -1530,7 +1611,7 @@ type ListReplicasResponse struct {
 
 func (x *ListReplicasResponse) Reset() {
 	*x = ListReplicasResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[14]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1623,7 @@ func (x *ListReplicasResponse) String() string {
 func (*ListReplicasResponse) ProtoMessage() {}
 
 func (x *ListReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[14]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1636,7 @@ func (x *ListReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListReplicasResponse.ProtoReflect.Descriptor instead.
 func (*ListReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListReplicasResponse) GetHeader() *ResponseHeader {
@@ -1585,7 +1666,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[15]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1678,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[15]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1691,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -1643,7 +1724,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[16]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1655,7 +1736,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[16]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1668,7 +1749,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransferLeaderResponse) GetHeader() *ResponseHeader {
@@ -1708,7 +1789,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[17]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +1801,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[17]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +1814,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Operation) GetOperationId() uint64 {
@@ -1848,7 +1929,7 @@ type OperationPlan struct {
 
 func (x *OperationPlan) Reset() {
 	*x = OperationPlan{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[18]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1860,7 +1941,7 @@ func (x *OperationPlan) String() string {
 func (*OperationPlan) ProtoMessage() {}
 
 func (x *OperationPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[18]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1873,7 +1954,7 @@ func (x *OperationPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperationPlan.ProtoReflect.Descriptor instead.
 func (*OperationPlan) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OperationPlan) GetMoves() []*PlannedMove {
@@ -1913,7 +1994,7 @@ type PlannedMove struct {
 
 func (x *PlannedMove) Reset() {
 	*x = PlannedMove{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[19]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1925,7 +2006,7 @@ func (x *PlannedMove) String() string {
 func (*PlannedMove) ProtoMessage() {}
 
 func (x *PlannedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[19]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1938,7 +2019,7 @@ func (x *PlannedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlannedMove.ProtoReflect.Descriptor instead.
 func (*PlannedMove) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PlannedMove) GetTopic() string {
@@ -1993,7 +2074,7 @@ type NodeShare struct {
 
 func (x *NodeShare) Reset() {
 	*x = NodeShare{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[20]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2086,7 @@ func (x *NodeShare) String() string {
 func (*NodeShare) ProtoMessage() {}
 
 func (x *NodeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[20]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2099,7 @@ func (x *NodeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeShare.ProtoReflect.Descriptor instead.
 func (*NodeShare) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NodeShare) GetNodeId() uint32 {
@@ -2085,7 +2166,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[21]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2178,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[21]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2191,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint32 {
@@ -2151,7 +2232,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[22]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2163,7 +2244,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[22]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2176,7 +2257,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *AddNodeResponse) GetHeader() *ResponseHeader {
@@ -2204,7 +2285,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[23]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2216,7 +2297,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[23]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2229,7 +2310,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint32 {
@@ -2256,7 +2337,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[24]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +2349,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[24]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2281,7 +2362,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DrainNodeResponse) GetHeader() *ResponseHeader {
@@ -2309,7 +2390,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[25]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2321,7 +2402,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[25]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2334,7 +2415,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint32 {
@@ -2361,7 +2442,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[26]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2373,7 +2454,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[26]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2386,7 +2467,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RemoveNodeResponse) GetHeader() *ResponseHeader {
@@ -2420,7 +2501,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[27]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2513,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[27]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2526,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -2503,7 +2584,7 @@ type ChangeReplicationFactorRequest struct {
 
 func (x *ChangeReplicationFactorRequest) Reset() {
 	*x = ChangeReplicationFactorRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[28]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2515,7 +2596,7 @@ func (x *ChangeReplicationFactorRequest) String() string {
 func (*ChangeReplicationFactorRequest) ProtoMessage() {}
 
 func (x *ChangeReplicationFactorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[28]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2528,7 +2609,7 @@ func (x *ChangeReplicationFactorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicationFactorRequest.ProtoReflect.Descriptor instead.
 func (*ChangeReplicationFactorRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ChangeReplicationFactorRequest) GetTopic() string {
@@ -2562,7 +2643,7 @@ type ChangeReplicationFactorResponse struct {
 
 func (x *ChangeReplicationFactorResponse) Reset() {
 	*x = ChangeReplicationFactorResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[29]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2574,7 +2655,7 @@ func (x *ChangeReplicationFactorResponse) String() string {
 func (*ChangeReplicationFactorResponse) ProtoMessage() {}
 
 func (x *ChangeReplicationFactorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[29]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2587,7 +2668,7 @@ func (x *ChangeReplicationFactorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicationFactorResponse.ProtoReflect.Descriptor instead.
 func (*ChangeReplicationFactorResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ChangeReplicationFactorResponse) GetHeader() *ResponseHeader {
@@ -2614,7 +2695,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[30]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2626,7 +2707,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[30]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2639,7 +2720,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MoveReplicaResponse) GetHeader() *ResponseHeader {
@@ -2667,7 +2748,7 @@ type RepairNodeRequest struct {
 
 func (x *RepairNodeRequest) Reset() {
 	*x = RepairNodeRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[31]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2679,7 +2760,7 @@ func (x *RepairNodeRequest) String() string {
 func (*RepairNodeRequest) ProtoMessage() {}
 
 func (x *RepairNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[31]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2692,7 +2773,7 @@ func (x *RepairNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairNodeRequest.ProtoReflect.Descriptor instead.
 func (*RepairNodeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RepairNodeRequest) GetNodeId() uint32 {
@@ -2719,7 +2800,7 @@ type RepairNodeResponse struct {
 
 func (x *RepairNodeResponse) Reset() {
 	*x = RepairNodeResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[32]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2731,7 +2812,7 @@ func (x *RepairNodeResponse) String() string {
 func (*RepairNodeResponse) ProtoMessage() {}
 
 func (x *RepairNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[32]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2744,7 +2825,7 @@ func (x *RepairNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairNodeResponse.ProtoReflect.Descriptor instead.
 func (*RepairNodeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RepairNodeResponse) GetHeader() *ResponseHeader {
@@ -2771,7 +2852,7 @@ type BalanceRequest struct {
 
 func (x *BalanceRequest) Reset() {
 	*x = BalanceRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[33]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2783,7 +2864,7 @@ func (x *BalanceRequest) String() string {
 func (*BalanceRequest) ProtoMessage() {}
 
 func (x *BalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[33]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2796,7 +2877,7 @@ func (x *BalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceRequest.ProtoReflect.Descriptor instead.
 func (*BalanceRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *BalanceRequest) GetValidateOnly() bool {
@@ -2816,7 +2897,7 @@ type BalanceResponse struct {
 
 func (x *BalanceResponse) Reset() {
 	*x = BalanceResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[34]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2828,7 +2909,7 @@ func (x *BalanceResponse) String() string {
 func (*BalanceResponse) ProtoMessage() {}
 
 func (x *BalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[34]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2841,7 +2922,7 @@ func (x *BalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceResponse.ProtoReflect.Descriptor instead.
 func (*BalanceResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *BalanceResponse) GetHeader() *ResponseHeader {
@@ -2869,7 +2950,7 @@ type RecoverRequest struct {
 
 func (x *RecoverRequest) Reset() {
 	*x = RecoverRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[35]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2881,7 +2962,7 @@ func (x *RecoverRequest) String() string {
 func (*RecoverRequest) ProtoMessage() {}
 
 func (x *RecoverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[35]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2894,7 +2975,7 @@ func (x *RecoverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverRequest.ProtoReflect.Descriptor instead.
 func (*RecoverRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RecoverRequest) GetPlanId() string {
@@ -2919,7 +3000,7 @@ type RecoverResponse struct {
 
 func (x *RecoverResponse) Reset() {
 	*x = RecoverResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[36]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3012,7 @@ func (x *RecoverResponse) String() string {
 func (*RecoverResponse) ProtoMessage() {}
 
 func (x *RecoverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[36]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3025,7 @@ func (x *RecoverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverResponse.ProtoReflect.Descriptor instead.
 func (*RecoverResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RecoverResponse) GetHeader() *ResponseHeader {
@@ -2995,7 +3076,7 @@ type GivenUpDisk struct {
 
 func (x *GivenUpDisk) Reset() {
 	*x = GivenUpDisk{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[37]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3007,7 +3088,7 @@ func (x *GivenUpDisk) String() string {
 func (*GivenUpDisk) ProtoMessage() {}
 
 func (x *GivenUpDisk) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[37]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3020,7 +3101,7 @@ func (x *GivenUpDisk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GivenUpDisk.ProtoReflect.Descriptor instead.
 func (*GivenUpDisk) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GivenUpDisk) GetNodeId() uint32 {
@@ -3069,7 +3150,7 @@ type GroupRecovery struct {
 
 func (x *GroupRecovery) Reset() {
 	*x = GroupRecovery{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[38]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3162,7 @@ func (x *GroupRecovery) String() string {
 func (*GroupRecovery) ProtoMessage() {}
 
 func (x *GroupRecovery) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[38]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3175,7 @@ func (x *GroupRecovery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupRecovery.ProtoReflect.Descriptor instead.
 func (*GroupRecovery) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GroupRecovery) GetTopic() string {
@@ -3178,7 +3259,7 @@ type DamagedCopy struct {
 
 func (x *DamagedCopy) Reset() {
 	*x = DamagedCopy{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[39]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3190,7 +3271,7 @@ func (x *DamagedCopy) String() string {
 func (*DamagedCopy) ProtoMessage() {}
 
 func (x *DamagedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[39]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3203,7 +3284,7 @@ func (x *DamagedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DamagedCopy.ProtoReflect.Descriptor instead.
 func (*DamagedCopy) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DamagedCopy) GetNodeId() uint32 {
@@ -3233,7 +3314,7 @@ type RestoreLostRecordsRequest struct {
 
 func (x *RestoreLostRecordsRequest) Reset() {
 	*x = RestoreLostRecordsRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3245,7 +3326,7 @@ func (x *RestoreLostRecordsRequest) String() string {
 func (*RestoreLostRecordsRequest) ProtoMessage() {}
 
 func (x *RestoreLostRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3258,7 +3339,7 @@ func (x *RestoreLostRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLostRecordsRequest.ProtoReflect.Descriptor instead.
 func (*RestoreLostRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RestoreLostRecordsRequest) GetTopic() string {
@@ -3293,7 +3374,7 @@ type LogEntryCopy struct {
 
 func (x *LogEntryCopy) Reset() {
 	*x = LogEntryCopy{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3305,7 +3386,7 @@ func (x *LogEntryCopy) String() string {
 func (*LogEntryCopy) ProtoMessage() {}
 
 func (x *LogEntryCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3318,7 +3399,7 @@ func (x *LogEntryCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntryCopy.ProtoReflect.Descriptor instead.
 func (*LogEntryCopy) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LogEntryCopy) GetHeader() []byte {
@@ -3346,7 +3427,7 @@ type RestoreLostRecordsResponse struct {
 
 func (x *RestoreLostRecordsResponse) Reset() {
 	*x = RestoreLostRecordsResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3358,7 +3439,7 @@ func (x *RestoreLostRecordsResponse) String() string {
 func (*RestoreLostRecordsResponse) ProtoMessage() {}
 
 func (x *RestoreLostRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3371,7 +3452,7 @@ func (x *RestoreLostRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLostRecordsResponse.ProtoReflect.Descriptor instead.
 func (*RestoreLostRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RestoreLostRecordsResponse) GetHeader() *ResponseHeader {
@@ -3401,7 +3482,7 @@ type GiveUpLostRecordsRequest struct {
 
 func (x *GiveUpLostRecordsRequest) Reset() {
 	*x = GiveUpLostRecordsRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3413,7 +3494,7 @@ func (x *GiveUpLostRecordsRequest) String() string {
 func (*GiveUpLostRecordsRequest) ProtoMessage() {}
 
 func (x *GiveUpLostRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3426,7 +3507,7 @@ func (x *GiveUpLostRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpLostRecordsRequest.ProtoReflect.Descriptor instead.
 func (*GiveUpLostRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GiveUpLostRecordsRequest) GetTopic() string {
@@ -3468,7 +3549,7 @@ type GiveUpLostRecordsResponse struct {
 
 func (x *GiveUpLostRecordsResponse) Reset() {
 	*x = GiveUpLostRecordsResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +3561,7 @@ func (x *GiveUpLostRecordsResponse) String() string {
 func (*GiveUpLostRecordsResponse) ProtoMessage() {}
 
 func (x *GiveUpLostRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3493,7 +3574,7 @@ func (x *GiveUpLostRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpLostRecordsResponse.ProtoReflect.Descriptor instead.
 func (*GiveUpLostRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GiveUpLostRecordsResponse) GetHeader() *ResponseHeader {
@@ -3518,7 +3599,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3611,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3624,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 type ListOperationsResponse struct {
@@ -3557,7 +3638,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3569,7 +3650,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3582,7 +3663,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListOperationsResponse) GetHeader() *ResponseHeader {
@@ -3608,7 +3689,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3620,7 +3701,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3633,7 +3714,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetOperationRequest) GetOperationId() uint64 {
@@ -3653,7 +3734,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3746,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3759,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetOperationResponse) GetHeader() *ResponseHeader {
@@ -3704,7 +3785,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3716,7 +3797,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3729,7 +3810,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CancelOperationRequest) GetOperationId() uint64 {
@@ -3749,7 +3830,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3761,7 +3842,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3774,7 +3855,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *CancelOperationResponse) GetHeader() *ResponseHeader {
@@ -3798,7 +3879,7 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\x17raftmq/v1/cluster.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/rules.proto\x1a\x15raftmq/v1/types.proto\"X\n" +
 	"\x16DescribeClusterRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12%\n" +
-	"\x0ewithout_topics\x18\x02 \x01(\bR\rwithoutTopics\"\xfc\x02\n" +
+	"\x0ewithout_topics\x18\x02 \x01(\bR\rwithoutTopics\"\xaa\x03\n" +
 	"\vClusterNode\x12'\n" +
 	"\x04info\x18\x01 \x01(\v2\x13.raftmq.v1.NodeInfoR\x04info\x12\x1d\n" +
 	"\n" +
@@ -3811,7 +3892,9 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"disk_level\x18\a \x01(\x0e2\x14.raftmq.v1.DiskLevelR\tdiskLevel\x12\x18\n" +
 	"\aleaving\x18\b \x01(\bR\aleaving\x12.\n" +
-	"\x13max_cluster_version\x18\t \x01(\rR\x11maxClusterVersion\"\xc0\x01\n" +
+	"\x13max_cluster_version\x18\t \x01(\rR\x11maxClusterVersion\x12,\n" +
+	"\x12drain_operation_id\x18\n" +
+	" \x01(\x04R\x10drainOperationId\"\xc0\x01\n" +
 	"\x0eClusterVersion\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12\x16\n" +
 	"\x06newest\x18\x02 \x01(\rR\x06newest\x12&\n" +
@@ -3833,7 +3916,7 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x12\x14\n" +
 	"\x05heard\x18\x03 \x01(\bR\x05heard\x12$\n" +
-	"\x0erelay_node_ids\x18\x04 \x03(\rR\frelayNodeIds\"\xe9\a\n" +
+	"\x0erelay_node_ids\x18\x04 \x03(\rR\frelayNodeIds\"\xa9\b\n" +
 	"\bNodeView\x12)\n" +
 	"\x10software_version\x18\x01 \x01(\tR\x0fsoftwareVersion\x12)\n" +
 	"\x05links\x18\x02 \x03(\v2\x13.raftmq.v1.NodeLinkR\x05links\x12%\n" +
@@ -3860,10 +3943,15 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"saturation\x12\\\n" +
 	"\x13client_certificates\x18\x12 \x03(\v2+.raftmq.v1.NodeView.ClientCertificatesEntryR\x12clientCertificates\x121\n" +
 	"\x14certificate_problems\x18\x13 \x03(\tR\x13certificateProblems\x12,\n" +
-	"\x12probation_node_ids\x18\x14 \x03(\rR\x10probationNodeIds\x1aa\n" +
+	"\x12probation_node_ids\x18\x14 \x03(\rR\x10probationNodeIds\x12>\n" +
+	"\x0edamage_reports\x18\x15 \x03(\v2\x17.raftmq.v1.DamageReportR\rdamageReports\x1aa\n" +
 	"\x17ClientCertificatesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x120\n" +
-	"\x05value\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05value:\x028\x01\"}\n" +
+	"\x05value\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05value:\x028\x01\"V\n" +
+	"\fDamageReport\x12\x12\n" +
+	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\rR\tpartition\"}\n" +
 	"\n" +
 	"Saturation\x12\x1e\n" +
 	"\vcpu_wait_ms\x18\x01 \x01(\rR\tcpuWaitMs\x12$\n" +
@@ -4143,7 +4231,7 @@ func file_raftmq_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_raftmq_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_raftmq_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_raftmq_v1_cluster_proto_goTypes = []any{
 	(DiskLevel)(0),                          // 0: raftmq.v1.DiskLevel
 	(OperationKind)(0),                      // 1: raftmq.v1.OperationKind
@@ -4156,158 +4244,160 @@ var file_raftmq_v1_cluster_proto_goTypes = []any{
 	(*RaiseClusterVersionResponse)(nil),     // 8: raftmq.v1.RaiseClusterVersionResponse
 	(*NodeLink)(nil),                        // 9: raftmq.v1.NodeLink
 	(*NodeView)(nil),                        // 10: raftmq.v1.NodeView
-	(*Saturation)(nil),                      // 11: raftmq.v1.Saturation
-	(*UserLoad)(nil),                        // 12: raftmq.v1.UserLoad
-	(*Restraint)(nil),                       // 13: raftmq.v1.Restraint
-	(*DescribeClusterResponse)(nil),         // 14: raftmq.v1.DescribeClusterResponse
-	(*ListReplicasRequest)(nil),             // 15: raftmq.v1.ListReplicasRequest
-	(*ReplicaState)(nil),                    // 16: raftmq.v1.ReplicaState
-	(*ListReplicasResponse)(nil),            // 17: raftmq.v1.ListReplicasResponse
-	(*TransferLeaderRequest)(nil),           // 18: raftmq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),          // 19: raftmq.v1.TransferLeaderResponse
-	(*Operation)(nil),                       // 20: raftmq.v1.Operation
-	(*OperationPlan)(nil),                   // 21: raftmq.v1.OperationPlan
-	(*PlannedMove)(nil),                     // 22: raftmq.v1.PlannedMove
-	(*NodeShare)(nil),                       // 23: raftmq.v1.NodeShare
-	(*AddNodeRequest)(nil),                  // 24: raftmq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),                 // 25: raftmq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),                // 26: raftmq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),               // 27: raftmq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),               // 28: raftmq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),              // 29: raftmq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),              // 30: raftmq.v1.MoveReplicaRequest
-	(*ChangeReplicationFactorRequest)(nil),  // 31: raftmq.v1.ChangeReplicationFactorRequest
-	(*ChangeReplicationFactorResponse)(nil), // 32: raftmq.v1.ChangeReplicationFactorResponse
-	(*MoveReplicaResponse)(nil),             // 33: raftmq.v1.MoveReplicaResponse
-	(*RepairNodeRequest)(nil),               // 34: raftmq.v1.RepairNodeRequest
-	(*RepairNodeResponse)(nil),              // 35: raftmq.v1.RepairNodeResponse
-	(*BalanceRequest)(nil),                  // 36: raftmq.v1.BalanceRequest
-	(*BalanceResponse)(nil),                 // 37: raftmq.v1.BalanceResponse
-	(*RecoverRequest)(nil),                  // 38: raftmq.v1.RecoverRequest
-	(*RecoverResponse)(nil),                 // 39: raftmq.v1.RecoverResponse
-	(*GivenUpDisk)(nil),                     // 40: raftmq.v1.GivenUpDisk
-	(*GroupRecovery)(nil),                   // 41: raftmq.v1.GroupRecovery
-	(*DamagedCopy)(nil),                     // 42: raftmq.v1.DamagedCopy
-	(*RestoreLostRecordsRequest)(nil),       // 43: raftmq.v1.RestoreLostRecordsRequest
-	(*LogEntryCopy)(nil),                    // 44: raftmq.v1.LogEntryCopy
-	(*RestoreLostRecordsResponse)(nil),      // 45: raftmq.v1.RestoreLostRecordsResponse
-	(*GiveUpLostRecordsRequest)(nil),        // 46: raftmq.v1.GiveUpLostRecordsRequest
-	(*GiveUpLostRecordsResponse)(nil),       // 47: raftmq.v1.GiveUpLostRecordsResponse
-	(*ListOperationsRequest)(nil),           // 48: raftmq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),          // 49: raftmq.v1.ListOperationsResponse
-	(*GetOperationRequest)(nil),             // 50: raftmq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),            // 51: raftmq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),          // 52: raftmq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),         // 53: raftmq.v1.CancelOperationResponse
-	nil,                                     // 54: raftmq.v1.NodeView.ClientCertificatesEntry
-	nil,                                     // 55: raftmq.v1.ReplicaState.LagEntry
-	(*NodeInfo)(nil),                        // 56: raftmq.v1.NodeInfo
-	(*durationpb.Duration)(nil),             // 57: google.protobuf.Duration
-	(*ResponseHeader)(nil),                  // 58: raftmq.v1.ResponseHeader
-	(*timestamppb.Timestamp)(nil),           // 59: google.protobuf.Timestamp
-	(*AccessRule)(nil),                      // 60: raftmq.v1.AccessRule
-	(*TopicInfo)(nil),                       // 61: raftmq.v1.TopicInfo
+	(*DamageReport)(nil),                    // 11: raftmq.v1.DamageReport
+	(*Saturation)(nil),                      // 12: raftmq.v1.Saturation
+	(*UserLoad)(nil),                        // 13: raftmq.v1.UserLoad
+	(*Restraint)(nil),                       // 14: raftmq.v1.Restraint
+	(*DescribeClusterResponse)(nil),         // 15: raftmq.v1.DescribeClusterResponse
+	(*ListReplicasRequest)(nil),             // 16: raftmq.v1.ListReplicasRequest
+	(*ReplicaState)(nil),                    // 17: raftmq.v1.ReplicaState
+	(*ListReplicasResponse)(nil),            // 18: raftmq.v1.ListReplicasResponse
+	(*TransferLeaderRequest)(nil),           // 19: raftmq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),          // 20: raftmq.v1.TransferLeaderResponse
+	(*Operation)(nil),                       // 21: raftmq.v1.Operation
+	(*OperationPlan)(nil),                   // 22: raftmq.v1.OperationPlan
+	(*PlannedMove)(nil),                     // 23: raftmq.v1.PlannedMove
+	(*NodeShare)(nil),                       // 24: raftmq.v1.NodeShare
+	(*AddNodeRequest)(nil),                  // 25: raftmq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),                 // 26: raftmq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),                // 27: raftmq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),               // 28: raftmq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),               // 29: raftmq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),              // 30: raftmq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),              // 31: raftmq.v1.MoveReplicaRequest
+	(*ChangeReplicationFactorRequest)(nil),  // 32: raftmq.v1.ChangeReplicationFactorRequest
+	(*ChangeReplicationFactorResponse)(nil), // 33: raftmq.v1.ChangeReplicationFactorResponse
+	(*MoveReplicaResponse)(nil),             // 34: raftmq.v1.MoveReplicaResponse
+	(*RepairNodeRequest)(nil),               // 35: raftmq.v1.RepairNodeRequest
+	(*RepairNodeResponse)(nil),              // 36: raftmq.v1.RepairNodeResponse
+	(*BalanceRequest)(nil),                  // 37: raftmq.v1.BalanceRequest
+	(*BalanceResponse)(nil),                 // 38: raftmq.v1.BalanceResponse
+	(*RecoverRequest)(nil),                  // 39: raftmq.v1.RecoverRequest
+	(*RecoverResponse)(nil),                 // 40: raftmq.v1.RecoverResponse
+	(*GivenUpDisk)(nil),                     // 41: raftmq.v1.GivenUpDisk
+	(*GroupRecovery)(nil),                   // 42: raftmq.v1.GroupRecovery
+	(*DamagedCopy)(nil),                     // 43: raftmq.v1.DamagedCopy
+	(*RestoreLostRecordsRequest)(nil),       // 44: raftmq.v1.RestoreLostRecordsRequest
+	(*LogEntryCopy)(nil),                    // 45: raftmq.v1.LogEntryCopy
+	(*RestoreLostRecordsResponse)(nil),      // 46: raftmq.v1.RestoreLostRecordsResponse
+	(*GiveUpLostRecordsRequest)(nil),        // 47: raftmq.v1.GiveUpLostRecordsRequest
+	(*GiveUpLostRecordsResponse)(nil),       // 48: raftmq.v1.GiveUpLostRecordsResponse
+	(*ListOperationsRequest)(nil),           // 49: raftmq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),          // 50: raftmq.v1.ListOperationsResponse
+	(*GetOperationRequest)(nil),             // 51: raftmq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),            // 52: raftmq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),          // 53: raftmq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),         // 54: raftmq.v1.CancelOperationResponse
+	nil,                                     // 55: raftmq.v1.NodeView.ClientCertificatesEntry
+	nil,                                     // 56: raftmq.v1.ReplicaState.LagEntry
+	(*NodeInfo)(nil),                        // 57: raftmq.v1.NodeInfo
+	(*durationpb.Duration)(nil),             // 58: google.protobuf.Duration
+	(*ResponseHeader)(nil),                  // 59: raftmq.v1.ResponseHeader
+	(*timestamppb.Timestamp)(nil),           // 60: google.protobuf.Timestamp
+	(*AccessRule)(nil),                      // 61: raftmq.v1.AccessRule
+	(*TopicInfo)(nil),                       // 62: raftmq.v1.TopicInfo
 }
 var file_raftmq_v1_cluster_proto_depIdxs = []int32{
-	56, // 0: raftmq.v1.ClusterNode.info:type_name -> raftmq.v1.NodeInfo
-	57, // 1: raftmq.v1.ClusterNode.last_heard:type_name -> google.protobuf.Duration
+	57, // 0: raftmq.v1.ClusterNode.info:type_name -> raftmq.v1.NodeInfo
+	58, // 1: raftmq.v1.ClusterNode.last_heard:type_name -> google.protobuf.Duration
 	0,  // 2: raftmq.v1.ClusterNode.disk_level:type_name -> raftmq.v1.DiskLevel
 	6,  // 3: raftmq.v1.ClusterVersion.hold:type_name -> raftmq.v1.VersionHold
-	57, // 4: raftmq.v1.VersionHold.rises_in:type_name -> google.protobuf.Duration
-	58, // 5: raftmq.v1.RaiseClusterVersionResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 4: raftmq.v1.VersionHold.rises_in:type_name -> google.protobuf.Duration
+	59, // 5: raftmq.v1.RaiseClusterVersionResponse.header:type_name -> raftmq.v1.ResponseHeader
 	5,  // 6: raftmq.v1.RaiseClusterVersionResponse.version:type_name -> raftmq.v1.ClusterVersion
 	9,  // 7: raftmq.v1.NodeView.links:type_name -> raftmq.v1.NodeLink
-	13, // 8: raftmq.v1.NodeView.restraints:type_name -> raftmq.v1.Restraint
-	59, // 9: raftmq.v1.NodeView.certificate_expires:type_name -> google.protobuf.Timestamp
-	60, // 10: raftmq.v1.NodeView.missing_rules:type_name -> raftmq.v1.AccessRule
-	11, // 11: raftmq.v1.NodeView.saturation:type_name -> raftmq.v1.Saturation
-	54, // 12: raftmq.v1.NodeView.client_certificates:type_name -> raftmq.v1.NodeView.ClientCertificatesEntry
-	12, // 13: raftmq.v1.Saturation.users:type_name -> raftmq.v1.UserLoad
-	58, // 14: raftmq.v1.DescribeClusterResponse.header:type_name -> raftmq.v1.ResponseHeader
-	4,  // 15: raftmq.v1.DescribeClusterResponse.nodes:type_name -> raftmq.v1.ClusterNode
-	61, // 16: raftmq.v1.DescribeClusterResponse.topics:type_name -> raftmq.v1.TopicInfo
-	5,  // 17: raftmq.v1.DescribeClusterResponse.version:type_name -> raftmq.v1.ClusterVersion
-	10, // 18: raftmq.v1.DescribeClusterResponse.view:type_name -> raftmq.v1.NodeView
-	55, // 19: raftmq.v1.ReplicaState.lag:type_name -> raftmq.v1.ReplicaState.LagEntry
-	58, // 20: raftmq.v1.ListReplicasResponse.header:type_name -> raftmq.v1.ResponseHeader
-	16, // 21: raftmq.v1.ListReplicasResponse.replicas:type_name -> raftmq.v1.ReplicaState
-	58, // 22: raftmq.v1.TransferLeaderResponse.header:type_name -> raftmq.v1.ResponseHeader
-	1,  // 23: raftmq.v1.Operation.kind:type_name -> raftmq.v1.OperationKind
-	2,  // 24: raftmq.v1.Operation.state:type_name -> raftmq.v1.OperationState
-	59, // 25: raftmq.v1.Operation.started:type_name -> google.protobuf.Timestamp
-	59, // 26: raftmq.v1.Operation.ended:type_name -> google.protobuf.Timestamp
-	21, // 27: raftmq.v1.Operation.plan:type_name -> raftmq.v1.OperationPlan
-	22, // 28: raftmq.v1.OperationPlan.moves:type_name -> raftmq.v1.PlannedMove
-	57, // 29: raftmq.v1.OperationPlan.duration:type_name -> google.protobuf.Duration
-	23, // 30: raftmq.v1.OperationPlan.shares:type_name -> raftmq.v1.NodeShare
-	58, // 31: raftmq.v1.AddNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 32: raftmq.v1.AddNodeResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 33: raftmq.v1.DrainNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 34: raftmq.v1.DrainNodeResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 35: raftmq.v1.RemoveNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 36: raftmq.v1.RemoveNodeResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 37: raftmq.v1.ChangeReplicationFactorResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 38: raftmq.v1.ChangeReplicationFactorResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 39: raftmq.v1.MoveReplicaResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 40: raftmq.v1.MoveReplicaResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 41: raftmq.v1.RepairNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 42: raftmq.v1.RepairNodeResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 43: raftmq.v1.BalanceResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 44: raftmq.v1.BalanceResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 45: raftmq.v1.RecoverResponse.header:type_name -> raftmq.v1.ResponseHeader
-	40, // 46: raftmq.v1.RecoverResponse.given_up:type_name -> raftmq.v1.GivenUpDisk
-	41, // 47: raftmq.v1.RecoverResponse.groups:type_name -> raftmq.v1.GroupRecovery
-	59, // 48: raftmq.v1.GroupRecovery.newest_entry:type_name -> google.protobuf.Timestamp
-	42, // 49: raftmq.v1.GroupRecovery.damaged:type_name -> raftmq.v1.DamagedCopy
-	44, // 50: raftmq.v1.RestoreLostRecordsRequest.entries:type_name -> raftmq.v1.LogEntryCopy
-	58, // 51: raftmq.v1.RestoreLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	58, // 52: raftmq.v1.GiveUpLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	58, // 53: raftmq.v1.ListOperationsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 54: raftmq.v1.ListOperationsResponse.operations:type_name -> raftmq.v1.Operation
-	58, // 55: raftmq.v1.GetOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 56: raftmq.v1.GetOperationResponse.operation:type_name -> raftmq.v1.Operation
-	58, // 57: raftmq.v1.CancelOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 58: raftmq.v1.CancelOperationResponse.operation:type_name -> raftmq.v1.Operation
-	59, // 59: raftmq.v1.NodeView.ClientCertificatesEntry.value:type_name -> google.protobuf.Timestamp
-	3,  // 60: raftmq.v1.Cluster.DescribeCluster:input_type -> raftmq.v1.DescribeClusterRequest
-	15, // 61: raftmq.v1.Cluster.ListReplicas:input_type -> raftmq.v1.ListReplicasRequest
-	18, // 62: raftmq.v1.Cluster.TransferLeader:input_type -> raftmq.v1.TransferLeaderRequest
-	7,  // 63: raftmq.v1.Cluster.RaiseClusterVersion:input_type -> raftmq.v1.RaiseClusterVersionRequest
-	24, // 64: raftmq.v1.Cluster.AddNode:input_type -> raftmq.v1.AddNodeRequest
-	26, // 65: raftmq.v1.Cluster.DrainNode:input_type -> raftmq.v1.DrainNodeRequest
-	28, // 66: raftmq.v1.Cluster.RemoveNode:input_type -> raftmq.v1.RemoveNodeRequest
-	30, // 67: raftmq.v1.Cluster.MoveReplica:input_type -> raftmq.v1.MoveReplicaRequest
-	31, // 68: raftmq.v1.Cluster.ChangeReplicationFactor:input_type -> raftmq.v1.ChangeReplicationFactorRequest
-	34, // 69: raftmq.v1.Cluster.RepairNode:input_type -> raftmq.v1.RepairNodeRequest
-	36, // 70: raftmq.v1.Cluster.Balance:input_type -> raftmq.v1.BalanceRequest
-	38, // 71: raftmq.v1.Cluster.Recover:input_type -> raftmq.v1.RecoverRequest
-	43, // 72: raftmq.v1.Cluster.RestoreLostRecords:input_type -> raftmq.v1.RestoreLostRecordsRequest
-	46, // 73: raftmq.v1.Cluster.GiveUpLostRecords:input_type -> raftmq.v1.GiveUpLostRecordsRequest
-	48, // 74: raftmq.v1.Cluster.ListOperations:input_type -> raftmq.v1.ListOperationsRequest
-	50, // 75: raftmq.v1.Cluster.GetOperation:input_type -> raftmq.v1.GetOperationRequest
-	52, // 76: raftmq.v1.Cluster.CancelOperation:input_type -> raftmq.v1.CancelOperationRequest
-	14, // 77: raftmq.v1.Cluster.DescribeCluster:output_type -> raftmq.v1.DescribeClusterResponse
-	17, // 78: raftmq.v1.Cluster.ListReplicas:output_type -> raftmq.v1.ListReplicasResponse
-	19, // 79: raftmq.v1.Cluster.TransferLeader:output_type -> raftmq.v1.TransferLeaderResponse
-	8,  // 80: raftmq.v1.Cluster.RaiseClusterVersion:output_type -> raftmq.v1.RaiseClusterVersionResponse
-	25, // 81: raftmq.v1.Cluster.AddNode:output_type -> raftmq.v1.AddNodeResponse
-	27, // 82: raftmq.v1.Cluster.DrainNode:output_type -> raftmq.v1.DrainNodeResponse
-	29, // 83: raftmq.v1.Cluster.RemoveNode:output_type -> raftmq.v1.RemoveNodeResponse
-	33, // 84: raftmq.v1.Cluster.MoveReplica:output_type -> raftmq.v1.MoveReplicaResponse
-	32, // 85: raftmq.v1.Cluster.ChangeReplicationFactor:output_type -> raftmq.v1.ChangeReplicationFactorResponse
-	35, // 86: raftmq.v1.Cluster.RepairNode:output_type -> raftmq.v1.RepairNodeResponse
-	37, // 87: raftmq.v1.Cluster.Balance:output_type -> raftmq.v1.BalanceResponse
-	39, // 88: raftmq.v1.Cluster.Recover:output_type -> raftmq.v1.RecoverResponse
-	45, // 89: raftmq.v1.Cluster.RestoreLostRecords:output_type -> raftmq.v1.RestoreLostRecordsResponse
-	47, // 90: raftmq.v1.Cluster.GiveUpLostRecords:output_type -> raftmq.v1.GiveUpLostRecordsResponse
-	49, // 91: raftmq.v1.Cluster.ListOperations:output_type -> raftmq.v1.ListOperationsResponse
-	51, // 92: raftmq.v1.Cluster.GetOperation:output_type -> raftmq.v1.GetOperationResponse
-	53, // 93: raftmq.v1.Cluster.CancelOperation:output_type -> raftmq.v1.CancelOperationResponse
-	77, // [77:94] is the sub-list for method output_type
-	60, // [60:77] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	14, // 8: raftmq.v1.NodeView.restraints:type_name -> raftmq.v1.Restraint
+	60, // 9: raftmq.v1.NodeView.certificate_expires:type_name -> google.protobuf.Timestamp
+	61, // 10: raftmq.v1.NodeView.missing_rules:type_name -> raftmq.v1.AccessRule
+	12, // 11: raftmq.v1.NodeView.saturation:type_name -> raftmq.v1.Saturation
+	55, // 12: raftmq.v1.NodeView.client_certificates:type_name -> raftmq.v1.NodeView.ClientCertificatesEntry
+	11, // 13: raftmq.v1.NodeView.damage_reports:type_name -> raftmq.v1.DamageReport
+	13, // 14: raftmq.v1.Saturation.users:type_name -> raftmq.v1.UserLoad
+	59, // 15: raftmq.v1.DescribeClusterResponse.header:type_name -> raftmq.v1.ResponseHeader
+	4,  // 16: raftmq.v1.DescribeClusterResponse.nodes:type_name -> raftmq.v1.ClusterNode
+	62, // 17: raftmq.v1.DescribeClusterResponse.topics:type_name -> raftmq.v1.TopicInfo
+	5,  // 18: raftmq.v1.DescribeClusterResponse.version:type_name -> raftmq.v1.ClusterVersion
+	10, // 19: raftmq.v1.DescribeClusterResponse.view:type_name -> raftmq.v1.NodeView
+	56, // 20: raftmq.v1.ReplicaState.lag:type_name -> raftmq.v1.ReplicaState.LagEntry
+	59, // 21: raftmq.v1.ListReplicasResponse.header:type_name -> raftmq.v1.ResponseHeader
+	17, // 22: raftmq.v1.ListReplicasResponse.replicas:type_name -> raftmq.v1.ReplicaState
+	59, // 23: raftmq.v1.TransferLeaderResponse.header:type_name -> raftmq.v1.ResponseHeader
+	1,  // 24: raftmq.v1.Operation.kind:type_name -> raftmq.v1.OperationKind
+	2,  // 25: raftmq.v1.Operation.state:type_name -> raftmq.v1.OperationState
+	60, // 26: raftmq.v1.Operation.started:type_name -> google.protobuf.Timestamp
+	60, // 27: raftmq.v1.Operation.ended:type_name -> google.protobuf.Timestamp
+	22, // 28: raftmq.v1.Operation.plan:type_name -> raftmq.v1.OperationPlan
+	23, // 29: raftmq.v1.OperationPlan.moves:type_name -> raftmq.v1.PlannedMove
+	58, // 30: raftmq.v1.OperationPlan.duration:type_name -> google.protobuf.Duration
+	24, // 31: raftmq.v1.OperationPlan.shares:type_name -> raftmq.v1.NodeShare
+	59, // 32: raftmq.v1.AddNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 33: raftmq.v1.AddNodeResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 34: raftmq.v1.DrainNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 35: raftmq.v1.DrainNodeResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 36: raftmq.v1.RemoveNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 37: raftmq.v1.RemoveNodeResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 38: raftmq.v1.ChangeReplicationFactorResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 39: raftmq.v1.ChangeReplicationFactorResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 40: raftmq.v1.MoveReplicaResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 41: raftmq.v1.MoveReplicaResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 42: raftmq.v1.RepairNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 43: raftmq.v1.RepairNodeResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 44: raftmq.v1.BalanceResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 45: raftmq.v1.BalanceResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 46: raftmq.v1.RecoverResponse.header:type_name -> raftmq.v1.ResponseHeader
+	41, // 47: raftmq.v1.RecoverResponse.given_up:type_name -> raftmq.v1.GivenUpDisk
+	42, // 48: raftmq.v1.RecoverResponse.groups:type_name -> raftmq.v1.GroupRecovery
+	60, // 49: raftmq.v1.GroupRecovery.newest_entry:type_name -> google.protobuf.Timestamp
+	43, // 50: raftmq.v1.GroupRecovery.damaged:type_name -> raftmq.v1.DamagedCopy
+	45, // 51: raftmq.v1.RestoreLostRecordsRequest.entries:type_name -> raftmq.v1.LogEntryCopy
+	59, // 52: raftmq.v1.RestoreLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	59, // 53: raftmq.v1.GiveUpLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	59, // 54: raftmq.v1.ListOperationsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 55: raftmq.v1.ListOperationsResponse.operations:type_name -> raftmq.v1.Operation
+	59, // 56: raftmq.v1.GetOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 57: raftmq.v1.GetOperationResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 58: raftmq.v1.CancelOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 59: raftmq.v1.CancelOperationResponse.operation:type_name -> raftmq.v1.Operation
+	60, // 60: raftmq.v1.NodeView.ClientCertificatesEntry.value:type_name -> google.protobuf.Timestamp
+	3,  // 61: raftmq.v1.Cluster.DescribeCluster:input_type -> raftmq.v1.DescribeClusterRequest
+	16, // 62: raftmq.v1.Cluster.ListReplicas:input_type -> raftmq.v1.ListReplicasRequest
+	19, // 63: raftmq.v1.Cluster.TransferLeader:input_type -> raftmq.v1.TransferLeaderRequest
+	7,  // 64: raftmq.v1.Cluster.RaiseClusterVersion:input_type -> raftmq.v1.RaiseClusterVersionRequest
+	25, // 65: raftmq.v1.Cluster.AddNode:input_type -> raftmq.v1.AddNodeRequest
+	27, // 66: raftmq.v1.Cluster.DrainNode:input_type -> raftmq.v1.DrainNodeRequest
+	29, // 67: raftmq.v1.Cluster.RemoveNode:input_type -> raftmq.v1.RemoveNodeRequest
+	31, // 68: raftmq.v1.Cluster.MoveReplica:input_type -> raftmq.v1.MoveReplicaRequest
+	32, // 69: raftmq.v1.Cluster.ChangeReplicationFactor:input_type -> raftmq.v1.ChangeReplicationFactorRequest
+	35, // 70: raftmq.v1.Cluster.RepairNode:input_type -> raftmq.v1.RepairNodeRequest
+	37, // 71: raftmq.v1.Cluster.Balance:input_type -> raftmq.v1.BalanceRequest
+	39, // 72: raftmq.v1.Cluster.Recover:input_type -> raftmq.v1.RecoverRequest
+	44, // 73: raftmq.v1.Cluster.RestoreLostRecords:input_type -> raftmq.v1.RestoreLostRecordsRequest
+	47, // 74: raftmq.v1.Cluster.GiveUpLostRecords:input_type -> raftmq.v1.GiveUpLostRecordsRequest
+	49, // 75: raftmq.v1.Cluster.ListOperations:input_type -> raftmq.v1.ListOperationsRequest
+	51, // 76: raftmq.v1.Cluster.GetOperation:input_type -> raftmq.v1.GetOperationRequest
+	53, // 77: raftmq.v1.Cluster.CancelOperation:input_type -> raftmq.v1.CancelOperationRequest
+	15, // 78: raftmq.v1.Cluster.DescribeCluster:output_type -> raftmq.v1.DescribeClusterResponse
+	18, // 79: raftmq.v1.Cluster.ListReplicas:output_type -> raftmq.v1.ListReplicasResponse
+	20, // 80: raftmq.v1.Cluster.TransferLeader:output_type -> raftmq.v1.TransferLeaderResponse
+	8,  // 81: raftmq.v1.Cluster.RaiseClusterVersion:output_type -> raftmq.v1.RaiseClusterVersionResponse
+	26, // 82: raftmq.v1.Cluster.AddNode:output_type -> raftmq.v1.AddNodeResponse
+	28, // 83: raftmq.v1.Cluster.DrainNode:output_type -> raftmq.v1.DrainNodeResponse
+	30, // 84: raftmq.v1.Cluster.RemoveNode:output_type -> raftmq.v1.RemoveNodeResponse
+	34, // 85: raftmq.v1.Cluster.MoveReplica:output_type -> raftmq.v1.MoveReplicaResponse
+	33, // 86: raftmq.v1.Cluster.ChangeReplicationFactor:output_type -> raftmq.v1.ChangeReplicationFactorResponse
+	36, // 87: raftmq.v1.Cluster.RepairNode:output_type -> raftmq.v1.RepairNodeResponse
+	38, // 88: raftmq.v1.Cluster.Balance:output_type -> raftmq.v1.BalanceResponse
+	40, // 89: raftmq.v1.Cluster.Recover:output_type -> raftmq.v1.RecoverResponse
+	46, // 90: raftmq.v1.Cluster.RestoreLostRecords:output_type -> raftmq.v1.RestoreLostRecordsResponse
+	48, // 91: raftmq.v1.Cluster.GiveUpLostRecords:output_type -> raftmq.v1.GiveUpLostRecordsResponse
+	50, // 92: raftmq.v1.Cluster.ListOperations:output_type -> raftmq.v1.ListOperationsResponse
+	52, // 93: raftmq.v1.Cluster.GetOperation:output_type -> raftmq.v1.GetOperationResponse
+	54, // 94: raftmq.v1.Cluster.CancelOperation:output_type -> raftmq.v1.CancelOperationResponse
+	78, // [78:95] is the sub-list for method output_type
+	61, // [61:78] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_cluster_proto_init() }
@@ -4324,7 +4414,7 @@ func file_raftmq_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_cluster_proto_rawDesc), len(file_raftmq_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   53,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -262,6 +262,9 @@ type Connection struct {
 	Consumers []*Consumer `protobuf:"bytes,15,rep,name=consumers,proto3" json:"consumers,omitempty"`
 	// The number of consumers, including those that are not listed.
 	ConsumerCount uint32 `protobuf:"varint,16,opt,name=consumer_count,json=consumerCount,proto3" json:"consumer_count,omitempty"`
+	// Up to 100 consumer groups whose heartbeats it has carried in the last 30 seconds. A fetch names no
+	// group, and a member may fetch through other connections.
+	Groups []string `protobuf:"bytes,17,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The virtual host of an AMQP connection. It is empty for other protocols.
 	Vhost string `protobuf:"bytes,80,opt,name=vhost,proto3" json:"vhost,omitempty"`
 	// Set only with `include_channels`, and only by nodes of API level 15 or later.
@@ -410,6 +413,13 @@ func (x *Connection) GetConsumerCount() uint32 {
 		return x.ConsumerCount
 	}
 	return 0
+}
+
+func (x *Connection) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
 }
 
 func (x *Connection) GetVhost() string {
@@ -900,7 +910,7 @@ const file_raftmq_v1_connections_proto_rawDesc = "" +
 	"\vconnections\x18\x02 \x03(\v2\x15.raftmq.v1.ConnectionR\vconnections\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\rR\x05total\x12&\n" +
 	"\x0fsilent_node_ids\x18\x04 \x03(\rR\rsilentNodeIds\x12;\n" +
-	"\rlease_holders\x18\x05 \x03(\v2\x16.raftmq.v1.LeaseHolderR\fleaseHolders\"\xba\x05\n" +
+	"\rlease_holders\x18\x05 \x03(\v2\x16.raftmq.v1.LeaseHolderR\fleaseHolders\"\xd2\x05\n" +
 	"\n" +
 	"Connection\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x17\n" +
@@ -920,7 +930,8 @@ const file_raftmq_v1_connections_proto_rawDesc = "" +
 	"\x0eunacknowledged\x18\r \x01(\x04R\x0eunacknowledged\x12N\n" +
 	"\x15oldest_unacknowledged\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\x14oldestUnacknowledged\x121\n" +
 	"\tconsumers\x18\x0f \x03(\v2\x13.raftmq.v1.ConsumerR\tconsumers\x12%\n" +
-	"\x0econsumer_count\x18\x10 \x01(\rR\rconsumerCount\x12\x14\n" +
+	"\x0econsumer_count\x18\x10 \x01(\rR\rconsumerCount\x12\x16\n" +
+	"\x06groups\x18\x11 \x03(\tR\x06groups\x12\x14\n" +
 	"\x05vhost\x18P \x01(\tR\x05vhost\x12.\n" +
 	"\bchannels\x18Q \x03(\v2\x12.raftmq.v1.ChannelR\bchannels\"\xa3\x02\n" +
 	"\aChannel\x12\x16\n" +

@@ -629,7 +629,8 @@ type NodeOverview struct {
 	Address string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	Rack    string                 `protobuf:"bytes,3,opt,name=rack,proto3" json:"rack,omitempty"`
 	// One of "up", "away" (down: no node hears it), "unheard" (running, but not answering the node
-	// called), "fenced", "drained" or "outside" (not a member yet).
+	// called), "fenced", "draining", "drained" (it has no replicas left, and can be removed) or
+	// "outside" (not a member yet).
 	State         string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
 	IsController  bool   `protobuf:"varint,5,opt,name=is_controller,json=isController,proto3" json:"is_controller,omitempty"`
 	LedPartitions uint32 `protobuf:"varint,6,opt,name=led_partitions,json=ledPartitions,proto3" json:"led_partitions,omitempty"`
@@ -1194,7 +1195,7 @@ type TopicActivity struct {
 	Topic             string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	Partitions        uint32                 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	ReplicationFactor uint32                 `protobuf:"varint,3,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
-	// Number of readable records.
+	// Number of stored records, including those that queue groups hold outside the log.
 	Records        uint64  `protobuf:"varint,4,opt,name=records,proto3" json:"records,omitempty"`
 	RecordsInPerS  float64 `protobuf:"fixed64,5,opt,name=records_in_per_s,json=recordsInPerS,proto3" json:"records_in_per_s,omitempty"`
 	BytesInPerS    float64 `protobuf:"fixed64,6,opt,name=bytes_in_per_s,json=bytesInPerS,proto3" json:"bytes_in_per_s,omitempty"`
@@ -1864,9 +1865,11 @@ type QueueActivity struct {
 	// Whether it is a transient AMQP queue. Its messages have no partition or offset.
 	IsTransient bool `protobuf:"varint,27,opt,name=is_transient,json=isTransient,proto3" json:"is_transient,omitempty"`
 	// Whether it belongs to a Kafka share group.
-	IsShareGroup  bool `protobuf:"varint,28,opt,name=is_share_group,json=isShareGroup,proto3" json:"is_share_group,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IsShareGroup bool `protobuf:"varint,28,opt,name=is_share_group,json=isShareGroup,proto3" json:"is_share_group,omitempty"`
+	// Whether some dead letters are not on their way to a destination, which raises an alert.
+	HasDeadLetters bool `protobuf:"varint,29,opt,name=has_dead_letters,json=hasDeadLetters,proto3" json:"has_dead_letters,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *QueueActivity) Reset() {
@@ -2091,6 +2094,13 @@ func (x *QueueActivity) GetIsTransient() bool {
 func (x *QueueActivity) GetIsShareGroup() bool {
 	if x != nil {
 		return x.IsShareGroup
+	}
+	return false
+}
+
+func (x *QueueActivity) GetHasDeadLetters() bool {
+	if x != nil {
+		return x.HasDeadLetters
 	}
 	return false
 }
@@ -2563,7 +2573,9 @@ type ExplainResponse struct {
 	Steps []*NextStep `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The responding node reaches no majority, so it cannot tell dead nodes from a network partition.
 	// Another node may know better.
-	IsCutOff      bool `protobuf:"varint,6,opt,name=is_cut_off,json=isCutOff,proto3" json:"is_cut_off,omitempty"`
+	IsCutOff bool `protobuf:"varint,6,opt,name=is_cut_off,json=isCutOff,proto3" json:"is_cut_off,omitempty"`
+	// The kind of problem, as in Concern. It is empty if the level is HEALTHY.
+	Kind          string `protobuf:"bytes,7,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2638,6 +2650,13 @@ func (x *ExplainResponse) GetIsCutOff() bool {
 		return x.IsCutOff
 	}
 	return false
+}
+
+func (x *ExplainResponse) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
 }
 
 type NextStep struct {
@@ -2926,8 +2945,7 @@ type SearchRecordsRequest struct {
 	Newest uint32 `protobuf:"varint,4,opt,name=newest,proto3" json:"newest,omitempty"`
 	// Maximum number of records to return, up to 1,000. 0 means 100.
 	Limit uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Match only records with exactly this key. The key's own partition is scanned first. The others
-	// are scanned only if it has no match, and are otherwise returned in `rest`.
+	// Match only records with exactly this key.
 	Key []byte `protobuf:"bytes,6,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// Match only records appended at or after this time, and before `until`.
 	Since *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=since,proto3" json:"since,omitempty"`
@@ -3272,8 +3290,8 @@ func (x *SearchRecordsResponse) GetComing() []*OffsetRange {
 
 type ScanPartitionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The search, with exactly one range that has an end. Its `partitions`, `since` and `until` are
-	// ignored.
+	// The search, with exactly one range that has an end. Its `partitions` are ignored. Its `since`
+	// and `until` apply only to the records that queues hold outside the log.
 	Search        *SearchRecordsRequest `protobuf:"bytes,1,opt,name=search,proto3" json:"search,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3484,7 +3502,7 @@ func (x *FoundKey) GetNewest() *FoundRecord {
 	return nil
 }
 
-// In each topic, only the newest 10,000 records of the key's own partition are searched.
+// In each topic, only the newest 10,000 records of each partition are searched.
 type FindKeyResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -3620,8 +3638,11 @@ type Concern struct {
 	//	*Concern_NodeId
 	//	*Concern_Transaction
 	//	*Concern_Topic
-	Subject       isConcern_Subject `protobuf_oneof:"subject"`
-	Remedy        Remedy            `protobuf:"varint,11,opt,name=remedy,proto3,enum=raftmq.v1.Remedy" json:"remedy,omitempty"`
+	Subject isConcern_Subject `protobuf_oneof:"subject"`
+	Remedy  Remedy            `protobuf:"varint,11,opt,name=remedy,proto3,enum=raftmq.v1.Remedy" json:"remedy,omitempty"`
+	// The kind of problem, such as "node_down" or "dead_letters". Unlike the texts, it does not change
+	// between releases.
+	Kind          string `protobuf:"bytes,12,opt,name=kind,proto3" json:"kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3750,6 +3771,13 @@ func (x *Concern) GetRemedy() Remedy {
 		return x.Remedy
 	}
 	return Remedy_REMEDY_UNSPECIFIED
+}
+
+func (x *Concern) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
 }
 
 type isConcern_Subject interface {
@@ -3918,13 +3946,15 @@ type ListConcernsResponse struct {
 	Concerns []*Concern `protobuf:"bytes,2,rep,name=concerns,proto3" json:"concerns,omitempty"`
 	Total    uint32     `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	// As in GetOverviewResponse; the nodes without `usage`.
-	Notices       []string         `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
-	Nodes         []*NodeOverview  `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Topics        uint32           `protobuf:"varint,6,opt,name=topics,proto3" json:"topics,omitempty"`
-	Partitions    uint32           `protobuf:"varint,7,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	Short         *ShortPartitions `protobuf:"bytes,8,opt,name=short,proto3" json:"short,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Notices    []string         `protobuf:"bytes,4,rep,name=notices,proto3" json:"notices,omitempty"`
+	Nodes      []*NodeOverview  `protobuf:"bytes,5,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Topics     uint32           `protobuf:"varint,6,opt,name=topics,proto3" json:"topics,omitempty"`
+	Partitions uint32           `protobuf:"varint,7,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	Short      *ShortPartitions `protobuf:"bytes,8,opt,name=short,proto3" json:"short,omitempty"`
+	// The partitions of internal topics. `partitions` omits them, but the nodes' counts include them.
+	InternalPartitions uint32 `protobuf:"varint,9,opt,name=internal_partitions,json=internalPartitions,proto3" json:"internal_partitions,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ListConcernsResponse) Reset() {
@@ -4011,6 +4041,13 @@ func (x *ListConcernsResponse) GetShort() *ShortPartitions {
 		return x.Short
 	}
 	return nil
+}
+
+func (x *ListConcernsResponse) GetInternalPartitions() uint32 {
+	if x != nil {
+		return x.InternalPartitions
+	}
+	return 0
 }
 
 // Selects the dead letters that meet all conditions. Unlike in ParkedFilter, an empty string that
@@ -5072,7 +5109,7 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\n" +
 	"descending\x18\a \x01(\bR\n" +
 	"descending\x12\x14\n" +
-	"\x05topic\x18\b \x01(\tR\x05topic\"\x9a\b\n" +
+	"\x05topic\x18\b \x01(\tR\x05topic\"\xc4\b\n" +
 	"\rQueueActivity\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
@@ -5105,7 +5142,8 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"forwarding\x18\x1a \x01(\x04R\n" +
 	"forwarding\x12!\n" +
 	"\fis_transient\x18\x1b \x01(\bR\visTransient\x12$\n" +
-	"\x0eis_share_group\x18\x1c \x01(\bR\fisShareGroup\"y\n" +
+	"\x0eis_share_group\x18\x1c \x01(\bR\fisShareGroup\x12(\n" +
+	"\x10has_dead_letters\x18\x1d \x01(\bR\x0ehasDeadLetters\"y\n" +
 	"\fStuckMessage\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x1a\n" +
@@ -5134,7 +5172,7 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\":\n" +
 	"\fQueueSubject\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xed\x01\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\x81\x02\n" +
 	"\x0fExplainResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12,\n" +
 	"\x05level\x18\x02 \x01(\x0e2\x16.raftmq.v1.HealthLevelR\x05level\x12\x14\n" +
@@ -5142,7 +5180,8 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\bevidence\x18\x04 \x03(\tR\bevidence\x12)\n" +
 	"\x05steps\x18\x05 \x03(\v2\x13.raftmq.v1.NextStepR\x05steps\x12\x1c\n" +
 	"\n" +
-	"is_cut_off\x18\x06 \x01(\bR\bisCutOff\"8\n" +
+	"is_cut_off\x18\x06 \x01(\bR\bisCutOff\x12\x12\n" +
+	"\x04kind\x18\a \x01(\tR\x04kind\"8\n" +
 	"\bNextStep\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\tR\acommand\"\x83\x01\n" +
@@ -5218,7 +5257,7 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\x0ftopics_searched\x18\x03 \x01(\rR\x0etopicsSearched\x12&\n" +
 	"\x0ftopics_left_out\x18\x04 \x01(\rR\rtopicsLeftOut\".\n" +
 	"\x13ListConcernsRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\rR\x06nodeId\"\xad\x03\n" +
+	"\anode_id\x18\x01 \x01(\rR\x06nodeId\"\xc1\x03\n" +
 	"\aConcern\x12,\n" +
 	"\aurgency\x18\x01 \x01(\x0e2\x12.raftmq.v1.UrgencyR\aurgency\x12\x14\n" +
 	"\x05title\x18\x02 \x01(\tR\x05title\x12\x16\n" +
@@ -5231,7 +5270,8 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\vtransaction\x18\t \x01(\tH\x00R\vtransaction\x12\x16\n" +
 	"\x05topic\x18\n" +
 	" \x01(\tH\x00R\x05topic\x12)\n" +
-	"\x06remedy\x18\v \x01(\x0e2\x11.raftmq.v1.RemedyR\x06remedyB\t\n" +
+	"\x06remedy\x18\v \x01(\x0e2\x11.raftmq.v1.RemedyR\x06remedy\x12\x12\n" +
+	"\x04kind\x18\f \x01(\tR\x04kindB\t\n" +
 	"\asubject\"{\n" +
 	"\x0ePartitionCount\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x127\n" +
@@ -5241,7 +5281,7 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\n" +
 	"unwritable\x18\x01 \x01(\v2\x19.raftmq.v1.PartitionCountR\n" +
 	"unwritable\x12D\n" +
-	"\x10under_replicated\x18\x02 \x01(\v2\x19.raftmq.v1.PartitionCountR\x0funderReplicated\"\xc2\x02\n" +
+	"\x10under_replicated\x18\x02 \x01(\v2\x19.raftmq.v1.PartitionCountR\x0funderReplicated\"\xf3\x02\n" +
 	"\x14ListConcernsResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12.\n" +
 	"\bconcerns\x18\x02 \x03(\v2\x12.raftmq.v1.ConcernR\bconcerns\x12\x14\n" +
@@ -5252,7 +5292,8 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\a \x01(\rR\n" +
 	"partitions\x120\n" +
-	"\x05short\x18\b \x01(\v2\x1a.raftmq.v1.ShortPartitionsR\x05short\"\x9c\x02\n" +
+	"\x05short\x18\b \x01(\v2\x1a.raftmq.v1.ShortPartitionsR\x05short\x12/\n" +
+	"\x13internal_partitions\x18\t \x01(\rR\x12internalPartitions\"\x9c\x02\n" +
 	"\fLetterFilter\x12\x1b\n" +
 	"\x06reason\x18\x01 \x01(\tH\x00R\x06reason\x88\x01\x01\x12\x19\n" +
 	"\x05error\x18\x02 \x01(\tH\x01R\x05error\x88\x01\x01\x12%\n" +

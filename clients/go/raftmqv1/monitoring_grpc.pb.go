@@ -59,7 +59,7 @@ type MonitoringClient interface {
 	// Returns the history of one record: its append, deliveries, failures and acknowledgements.
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
 	// Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-	// the matches.
+	// the matches. The search includes the records that queues hold outside the log.
 	SearchRecords(ctx context.Context, in *SearchRecordsRequest, opts ...grpc.CallOption) (*SearchRecordsResponse, error)
 	// Runs the part of SearchRecords for one partition, on its leader.
 	ScanPartition(ctx context.Context, in *ScanPartitionRequest, opts ...grpc.CallOption) (*ScanPartitionResponse, error)
@@ -247,7 +247,7 @@ type MonitoringServer interface {
 	// Returns the history of one record: its append, deliveries, failures and acknowledgements.
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)
 	// Searches a topic by key, text, time or offset, in pages. Partition leaders scan, and send only
-	// the matches.
+	// the matches. The search includes the records that queues hold outside the log.
 	SearchRecords(context.Context, *SearchRecordsRequest) (*SearchRecordsResponse, error)
 	// Runs the part of SearchRecords for one partition, on its leader.
 	ScanPartition(context.Context, *ScanPartitionRequest) (*ScanPartitionResponse, error)

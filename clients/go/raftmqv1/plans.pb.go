@@ -55,6 +55,7 @@ type MakePlanRequest struct {
 	//	*MakePlanRequest_ChangeReplicationFactor
 	//	*MakePlanRequest_SetPolicy
 	//	*MakePlanRequest_DeletePolicy
+	//	*MakePlanRequest_DeleteQueue
 	Change        isMakePlanRequest_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -340,6 +341,15 @@ func (x *MakePlanRequest) GetDeletePolicy() *DeletePolicyRequest {
 	return nil
 }
 
+func (x *MakePlanRequest) GetDeleteQueue() *QueueSubject {
+	if x != nil {
+		if x, ok := x.Change.(*MakePlanRequest_DeleteQueue); ok {
+			return x.DeleteQueue
+		}
+	}
+	return nil
+}
+
 type isMakePlanRequest_Change interface {
 	isMakePlanRequest_Change()
 }
@@ -458,6 +468,12 @@ type MakePlanRequest_DeletePolicy struct {
 	DeletePolicy *DeletePolicyRequest `protobuf:"bytes,27,opt,name=delete_policy,json=deletePolicy,proto3,oneof"`
 }
 
+type MakePlanRequest_DeleteQueue struct {
+	// Deletes an AMQP or SQS queue as its own clients would, with its messages and bindings. The
+	// group is "amqp" or "sqs".
+	DeleteQueue *QueueSubject `protobuf:"bytes,28,opt,name=delete_queue,json=deleteQueue,proto3,oneof"`
+}
+
 func (*MakePlanRequest_CreateTopic) isMakePlanRequest_Change() {}
 
 func (*MakePlanRequest_AlterTopic) isMakePlanRequest_Change() {}
@@ -511,6 +527,8 @@ func (*MakePlanRequest_ChangeReplicationFactor) isMakePlanRequest_Change() {}
 func (*MakePlanRequest_SetPolicy) isMakePlanRequest_Change() {}
 
 func (*MakePlanRequest_DeletePolicy) isMakePlanRequest_Change() {}
+
+func (*MakePlanRequest_DeleteQueue) isMakePlanRequest_Change() {}
 
 type TopicChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -983,7 +1001,7 @@ var File_raftmq_v1_plans_proto protoreflect.FileDescriptor
 
 const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"\n" +
-	"\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/admin.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\xa3\x0e\n" +
+	"\x15raftmq/v1/plans.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15raftmq/v1/admin.proto\x1a\x17raftmq/v1/cluster.proto\x1a\x19raftmq/v1/exchanges.proto\x1a\x16raftmq/v1/groups.proto\x1a\x1araftmq/v1/monitoring.proto\x1a\x15raftmq/v1/queue.proto\x1a\x1craftmq/v1/transactions.proto\x1a\x15raftmq/v1/types.proto\"\xe1\x0e\n" +
 	"\x0fMakePlanRequest\x12;\n" +
 	"\fcreate_topic\x18\x01 \x01(\v2\x16.raftmq.v1.TopicChangeH\x00R\vcreateTopic\x129\n" +
 	"\valter_topic\x18\x02 \x01(\v2\x16.raftmq.v1.TopicChangeH\x00R\n" +
@@ -1015,7 +1033,8 @@ const file_raftmq_v1_plans_proto_rawDesc = "" +
 	"\x19change_replication_factor\x18\x19 \x01(\v2).raftmq.v1.ChangeReplicationFactorRequestH\x00R\x17changeReplicationFactor\x12<\n" +
 	"\n" +
 	"set_policy\x18\x1a \x01(\v2\x1b.raftmq.v1.SetPolicyRequestH\x00R\tsetPolicy\x12E\n" +
-	"\rdelete_policy\x18\x1b \x01(\v2\x1e.raftmq.v1.DeletePolicyRequestH\x00R\fdeletePolicyB\b\n" +
+	"\rdelete_policy\x18\x1b \x01(\v2\x1e.raftmq.v1.DeletePolicyRequestH\x00R\fdeletePolicy\x12<\n" +
+	"\fdelete_queue\x18\x1c \x01(\v2\x17.raftmq.v1.QueueSubjectH\x00R\vdeleteQueueB\b\n" +
 	"\x06change\"\x8c\x01\n" +
 	"\vTopicChange\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
@@ -1136,20 +1155,21 @@ var file_raftmq_v1_plans_proto_depIdxs = []int32{
 	25, // 23: raftmq.v1.MakePlanRequest.change_replication_factor:type_name -> raftmq.v1.ChangeReplicationFactorRequest
 	26, // 24: raftmq.v1.MakePlanRequest.set_policy:type_name -> raftmq.v1.SetPolicyRequest
 	27, // 25: raftmq.v1.MakePlanRequest.delete_policy:type_name -> raftmq.v1.DeletePolicyRequest
-	28, // 26: raftmq.v1.LettersChange.filter:type_name -> raftmq.v1.LetterFilter
-	29, // 27: raftmq.v1.Plan.expires_in:type_name -> google.protobuf.Duration
-	30, // 28: raftmq.v1.MakePlanResponse.header:type_name -> raftmq.v1.ResponseHeader
-	4,  // 29: raftmq.v1.MakePlanResponse.plan:type_name -> raftmq.v1.Plan
-	30, // 30: raftmq.v1.ApplyPlanResponse.header:type_name -> raftmq.v1.ResponseHeader
-	0,  // 31: raftmq.v1.Plans.MakePlan:input_type -> raftmq.v1.MakePlanRequest
-	6,  // 32: raftmq.v1.Plans.ApplyPlan:input_type -> raftmq.v1.ApplyPlanRequest
-	5,  // 33: raftmq.v1.Plans.MakePlan:output_type -> raftmq.v1.MakePlanResponse
-	7,  // 34: raftmq.v1.Plans.ApplyPlan:output_type -> raftmq.v1.ApplyPlanResponse
-	33, // [33:35] is the sub-list for method output_type
-	31, // [31:33] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	8,  // 26: raftmq.v1.MakePlanRequest.delete_queue:type_name -> raftmq.v1.QueueSubject
+	28, // 27: raftmq.v1.LettersChange.filter:type_name -> raftmq.v1.LetterFilter
+	29, // 28: raftmq.v1.Plan.expires_in:type_name -> google.protobuf.Duration
+	30, // 29: raftmq.v1.MakePlanResponse.header:type_name -> raftmq.v1.ResponseHeader
+	4,  // 30: raftmq.v1.MakePlanResponse.plan:type_name -> raftmq.v1.Plan
+	30, // 31: raftmq.v1.ApplyPlanResponse.header:type_name -> raftmq.v1.ResponseHeader
+	0,  // 32: raftmq.v1.Plans.MakePlan:input_type -> raftmq.v1.MakePlanRequest
+	6,  // 33: raftmq.v1.Plans.ApplyPlan:input_type -> raftmq.v1.ApplyPlanRequest
+	5,  // 34: raftmq.v1.Plans.MakePlan:output_type -> raftmq.v1.MakePlanResponse
+	7,  // 35: raftmq.v1.Plans.ApplyPlan:output_type -> raftmq.v1.ApplyPlanResponse
+	34, // [34:36] is the sub-list for method output_type
+	32, // [32:34] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_plans_proto_init() }
@@ -1193,6 +1213,7 @@ func file_raftmq_v1_plans_proto_init() {
 		(*MakePlanRequest_ChangeReplicationFactor)(nil),
 		(*MakePlanRequest_SetPolicy)(nil),
 		(*MakePlanRequest_DeletePolicy)(nil),
+		(*MakePlanRequest_DeleteQueue)(nil),
 	}
 	file_raftmq_v1_plans_proto_msgTypes[3].OneofWrappers = []any{}
 	file_raftmq_v1_plans_proto_msgTypes[4].OneofWrappers = []any{}

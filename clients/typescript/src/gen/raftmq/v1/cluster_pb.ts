@@ -18,7 +18,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file raftmq/v1/cluster.proto.
  */
 export const file_raftmq_v1_cluster: GenFile = /*@__PURE__*/
-  fileDesc("ChdyYWZ0bXEvdjEvY2x1c3Rlci5wcm90bxIJcmFmdG1xLnYxIkEKFkRlc2NyaWJlQ2x1c3RlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoDRIWCg53aXRob3V0X3RvcGljcxgCIAEoCCKPAgoLQ2x1c3Rlck5vZGUSIQoEaW5mbxgBIAEoCzITLnJhZnRtcS52MS5Ob2RlSW5mbxISCgpib290X2NvdW50GAIgASgEEi0KCmxhc3RfaGVhcmQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFgoObGVkX3BhcnRpdGlvbnMYBCABKA0SEAoIcmVwbGljYXMYBSABKA0SGAoQY29udHJvbGxlcl92b3RlchgGIAEoCBIoCgpkaXNrX2xldmVsGAcgASgOMhQucmFmdG1xLnYxLkRpc2tMZXZlbBIPCgdsZWF2aW5nGAggASgIEhsKE21heF9jbHVzdGVyX3ZlcnNpb24YCSABKA0iigEKDkNsdXN0ZXJWZXJzaW9uEg8KB3ZlcnNpb24YASABKA0SDgoGbmV3ZXN0GAIgASgNEhcKD2JlaGluZF9ub2RlX2lkcxgDIAMoDRIYChB1bmhlYXJkX25vZGVfaWRzGAQgAygNEiQKBGhvbGQYBSABKAsyFi5yYWZ0bXEudjEuVmVyc2lvbkhvbGQifAoLVmVyc2lvbkhvbGQSDwoHdmVyc2lvbhgBIAEoDRIrCghyaXNlc19pbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIYChBoZWxkX2J5X25vZGVfaWRzGAMgAygNEhUKDWF3YXlfbm9kZV9pZHMYBCADKA0iRAoaUmFpc2VDbHVzdGVyVmVyc2lvblJlcXVlc3QSDwoHdmVyc2lvbhgBIAEoDRIVCg12YWxpZGF0ZV9vbmx5GAIgASgIInQKG1JhaXNlQ2x1c3RlclZlcnNpb25SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKgoHdmVyc2lvbhgCIAEoCzIZLnJhZnRtcS52MS5DbHVzdGVyVmVyc2lvbiJVCghOb2RlTGluaxIPCgdub2RlX2lkGAEgASgNEhEKCWNvbm5lY3RlZBgCIAEoCBINCgVoZWFyZBgDIAEoCBIWCg5yZWxheV9ub2RlX2lkcxgEIAMoDSLIBQoITm9kZVZpZXcSGAoQc29mdHdhcmVfdmVyc2lvbhgBIAEoCRIiCgVsaW5rcxgCIAMoCzITLnJhZnRtcS52MS5Ob2RlTGluaxIWCg5tZXRhZGF0YV9pbmRleBgDIAEoBBIPCgd1bnJlYWR5GAQgAygJEigKCnJlc3RyYWludHMYBSADKAsyFC5yYWZ0bXEudjEuUmVzdHJhaW50EgwKBG9wZW4YBiABKAgSNwoTY2VydGlmaWNhdGVfZXhwaXJlcxgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFAoMYWNjZXB0c19ib3RoGAggASgIEhoKEnBsYWluX3RleHRfY2xpZW50cxgJIAMoCRIcChRlbmZvcmNlc19wZXJtaXNzaW9ucxgKIAEoCBIPCgdzdXNwZWN0GAsgASgIEiwKDW1pc3NpbmdfcnVsZXMYDCADKAsyFS5yYWZ0bXEudjEuQWNjZXNzUnVsZRIYChBuYW1lbGVzc19jbGllbnRzGA0gAygJEhQKDHNsb3dfc3luY19tcxgOIAEoDRIPCgd0aW1lX21zGA8gASgEEg4KBmRhbWFnZRgQIAMoCRIpCgpzYXR1cmF0aW9uGBEgASgLMhUucmFmdG1xLnYxLlNhdHVyYXRpb24SSAoTY2xpZW50X2NlcnRpZmljYXRlcxgSIAMoCzIrLnJhZnRtcS52MS5Ob2RlVmlldy5DbGllbnRDZXJ0aWZpY2F0ZXNFbnRyeRIcChRjZXJ0aWZpY2F0ZV9wcm9ibGVtcxgTIAMoCRIaChJwcm9iYXRpb25fbm9kZV9pZHMYFCADKA0aVQoXQ2xpZW50Q2VydGlmaWNhdGVzRW50cnkSCwoDa2V5GAEgASgJEikKBXZhbHVlGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcDoCOAEiXQoKU2F0dXJhdGlvbhITCgtjcHVfd2FpdF9tcxgBIAEoDRIWCg5tZW1vcnlfd2FpdF9tcxgCIAEoDRIiCgV1c2VycxgDIAMoCzITLnJhZnRtcS52MS5Vc2VyTG9hZCKNAQoIVXNlckxvYWQSDAoEdXNlchgBIAEoCRISCgp0aW1lX3NoYXJlGAIgASgBEhYKDnJlc2VydmVkX2J5dGVzGAMgASgEEhMKC2Nvbm5lY3Rpb25zGAQgASgNEhoKEmJ1c2llc3RfY29ubmVjdGlvbhgFIAEoCRIWCg5jYW5faGF2ZV9xdW90YRgGIAEoCCJdCglSZXN0cmFpbnQSDQoFdG9waWMYASABKAkSEgoKcGFydGl0aW9ucxgCIAMoDRINCgVjYXVzZRgDIAEoCRINCgVncm91cBgEIAEoCRIPCgdyZWZ1c2VzGAUgASgIIsYCChdEZXNjcmliZUNsdXN0ZXJSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISFAoMY2x1c3Rlcl9uYW1lGAIgASgJEiUKBW5vZGVzGAMgAygLMhYucmFmdG1xLnYxLkNsdXN0ZXJOb2RlEhoKEmNvbnRyb2xsZXJfbm9kZV9pZBgEIAEoDRIYChBjb250cm9sbGVyX2Vwb2NoGAUgASgEEiQKBnRvcGljcxgGIAMoCzIULnJhZnRtcS52MS5Ub3BpY0luZm8SKgoHdmVyc2lvbhgHIAEoCzIZLnJhZnRtcS52MS5DbHVzdGVyVmVyc2lvbhIhCgR2aWV3GAggASgLMhMucmFmdG1xLnYxLk5vZGVWaWV3EhgKEHJlbW92ZWRfbm9kZV9pZHMYCSADKA0iTAoTTGlzdFJlcGxpY2FzUmVxdWVzdBIOCgZ0b3BpY3MYASADKAkSFAoMYXRfbG9nX2luZGV4GAIgASgEEg8KB25vZGVfaWQYAyABKA0i0wMKDFJlcGxpY2FTdGF0ZRINCgV0b3BpYxgBIAEoCRIRCglwYXJ0aXRpb24YAiABKA0SEAoIZ3JvdXBfaWQYAyABKAQSDAoEcm9sZRgEIAEoCRIMCgR0ZXJtGAUgASgEEhYKDmxlYWRlcl9ub2RlX2lkGAYgASgNEhIKCmxhc3RfaW5kZXgYByABKAQSFwoPcGVyc2lzdGVkX2luZGV4GAggASgEEhQKDGNvbW1pdF9pbmRleBgJIAEoBBIVCg1hcHBsaWVkX2luZGV4GAogASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYCyABKAQSFgoObG9nX2VuZF9vZmZzZXQYDCABKAQSFgoOaGlnaF93YXRlcm1hcmsYDSABKAQSDwoHc3VzcGVjdBgOIAEoCBIPCgdpbl9zeW5jGA8gAygNEi0KA2xhZxgQIAMoCzIgLnJhZnRtcS52MS5SZXBsaWNhU3RhdGUuTGFnRW50cnkSEgoKY2hhaW5faGFzaBgRIAEoDBITCgtjaGFpbl9pbmRleBgSIAEoBBIRCglsb2dfYnl0ZXMYEyABKAQaKgoITGFnRW50cnkSCwoDa2V5GAEgASgNEg0KBXZhbHVlGAIgASgEOgI4ASJsChRMaXN0UmVwbGljYXNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIcmVwbGljYXMYAiADKAsyFy5yYWZ0bXEudjEuUmVwbGljYVN0YXRlIk0KFVRyYW5zZmVyTGVhZGVyUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIRCglwYXJ0aXRpb24YAiABKA0SEgoKdG9fbm9kZV9pZBgDIAEoDSJDChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlciKJAwoJT3BlcmF0aW9uEhQKDG9wZXJhdGlvbl9pZBgBIAEoBBImCgRraW5kGAIgASgOMhgucmFmdG1xLnYxLk9wZXJhdGlvbktpbmQSKAoFc3RhdGUYAyABKA4yGS5yYWZ0bXEudjEuT3BlcmF0aW9uU3RhdGUSDwoHbm9kZV9pZBgEIAEoDRINCgV0b3BpYxgFIAEoCRIRCglwYXJ0aXRpb24YBiABKA0SEgoKdG9fbm9kZV9pZBgHIAEoDRINCgVtb3ZlcxgIIAEoDRISCgptb3Zlc19sZWZ0GAkgASgNEg4KBnJlYXNvbhgKIAEoCRIrCgdzdGFydGVkGAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIpCgVlbmRlZBgMIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASJgoEcGxhbhgNIAEoCzIYLnJhZnRtcS52MS5PcGVyYXRpb25QbGFuEhoKEnJlcGxpY2F0aW9uX2ZhY3RvchgOIAEoDSKJAQoNT3BlcmF0aW9uUGxhbhIlCgVtb3ZlcxgBIAMoCzIWLnJhZnRtcS52MS5QbGFubmVkTW92ZRIrCghkdXJhdGlvbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIkCgZzaGFyZXMYAyADKAsyFC5yYWZ0bXEudjEuTm9kZVNoYXJlImgKC1BsYW5uZWRNb3ZlEg0KBXRvcGljGAEgASgJEhEKCXBhcnRpdGlvbhgCIAEoDRIUCgxmcm9tX25vZGVfaWQYAyABKA0SEgoKdG9fbm9kZV9pZBgEIAEoDRINCgVieXRlcxgFIAEoBCKSAQoJTm9kZVNoYXJlEg8KB25vZGVfaWQYASABKA0SEAoIcmVwbGljYXMYAiABKA0SFgoOcmVwbGljYXNfYWZ0ZXIYAyABKA0SDwoHbGVhZGVycxgEIAEoDRIVCg1sZWFkZXJzX2FmdGVyGAUgASgNEg0KBWJ5dGVzGAYgASgEEhMKC2J5dGVzX2FmdGVyGAcgASgEIl4KDkFkZE5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKA0SEQoJcGVlcl9ob3N0GAIgASgJEhEKCXBlZXJfcG9ydBgDIAEoDRIVCg12YWxpZGF0ZV9vbmx5GAQgASgIImUKD0FkZE5vZGVSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI6ChBEcmFpbk5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKA0SFQoNdmFsaWRhdGVfb25seRgCIAEoCCJnChFEcmFpbk5vZGVSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI7ChFSZW1vdmVOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgNEhUKDXZhbGlkYXRlX29ubHkYAiABKAgiaAoSUmVtb3ZlTm9kZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIokBChJNb3ZlUmVwbGljYVJlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhQKDGZyb21fbm9kZV9pZBgDIAEoDRISCgp0b19ub2RlX2lkGAQgASgNEhUKDXZhbGlkYXRlX29ubHkYBSABKAgSEAoIbm9kZV9pZHMYBiADKA0iYgoeQ2hhbmdlUmVwbGljYXRpb25GYWN0b3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhoKEnJlcGxpY2F0aW9uX2ZhY3RvchgCIAEoDRIVCg12YWxpZGF0ZV9vbmx5GAMgASgIInUKH0NoYW5nZVJlcGxpY2F0aW9uRmFjdG9yUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKCW9wZXJhdGlvbhgCIAEoCzIULnJhZnRtcS52MS5PcGVyYXRpb24iaQoTTW92ZVJlcGxpY2FSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI7ChFSZXBhaXJOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgNEhUKDXZhbGlkYXRlX29ubHkYAiABKAgiaAoSUmVwYWlyTm9kZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIicKDkJhbGFuY2VSZXF1ZXN0EhUKDXZhbGlkYXRlX29ubHkYASABKAgiZQoPQmFsYW5jZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIiEKDlJlY292ZXJSZXF1ZXN0Eg8KB3BsYW5faWQYASABKAkirwEKD1JlY292ZXJSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHcGxhbl9pZBgCIAEoCRIoCghnaXZlbl91cBgDIAMoCzIWLnJhZnRtcS52MS5HaXZlblVwRGlzaxIoCgZncm91cHMYBCADKAsyGC5yYWZ0bXEudjEuR3JvdXBSZWNvdmVyeRIMCgRkb25lGAUgASgIIkIKC0dpdmVuVXBEaXNrEg8KB25vZGVfaWQYASABKA0SEAoIc3RvcmVfaWQYAiABKAQSEAoIcmVwbGFjZWQYAyABKAgilAIKDUdyb3VwUmVjb3ZlcnkSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhAKCGdyb3VwX2lkGAMgASgEEhYKDmxlYWRlcl9ub2RlX2lkGAQgASgNEhUKDWxlZnRfbm9kZV9pZHMYBSADKA0SFQoNbG9zdF9ub2RlX2lkcxgGIAMoDRIWCg5oaWdoX3dhdGVybWFyaxgHIAEoBBIWCg5sb2dfZW5kX29mZnNldBgIIAEoBBIwCgxuZXdlc3RfZW50cnkYCSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEicKB2RhbWFnZWQYCiADKAsyFi5yYWZ0bXEudjEuRGFtYWdlZENvcHkiMgoLRGFtYWdlZENvcHkSDwoHbm9kZV9pZBgBIAEoDRISCgplbmRfb2Zmc2V0GAIgASgEImcKGVJlc3RvcmVMb3N0UmVjb3Jkc1JlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEigKB2VudHJpZXMYAyADKAsyFy5yYWZ0bXEudjEuTG9nRW50cnlDb3B5Ii8KDExvZ0VudHJ5Q29weRIOCgZoZWFkZXIYASABKAwSDwoHcGF5bG9hZBgCIAEoDCJYChpSZXN0b3JlTG9zdFJlY29yZHNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHb2Zmc2V0cxgCIAEoBCJnChhHaXZlVXBMb3N0UmVjb3Jkc1JlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhQKDGZpcnN0X29mZnNldBgDIAEoBBITCgtsYXN0X29mZnNldBgEIAEoBCJXChlHaXZlVXBMb3N0UmVjb3Jkc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIPCgdvZmZzZXRzGAIgASgEIhcKFUxpc3RPcGVyYXRpb25zUmVxdWVzdCJtChZMaXN0T3BlcmF0aW9uc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIoCgpvcGVyYXRpb25zGAIgAygLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiIrChNHZXRPcGVyYXRpb25SZXF1ZXN0EhQKDG9wZXJhdGlvbl9pZBgBIAEoBCJqChRHZXRPcGVyYXRpb25SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiIuChZDYW5jZWxPcGVyYXRpb25SZXF1ZXN0EhQKDG9wZXJhdGlvbl9pZBgBIAEoBCJtChdDYW5jZWxPcGVyYXRpb25SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbipmCglEaXNrTGV2ZWwSGgoWRElTS19MRVZFTF9VTlNQRUNJRklFRBAAEhQKEERJU0tfTEVWRUxfQU1QTEUQARISCg5ESVNLX0xFVkVMX0xPVxACEhMKD0RJU0tfTEVWRUxfRlVMTBADKswBCg1PcGVyYXRpb25LaW5kEh4KGk9QRVJBVElPTl9LSU5EX1VOU1BFQ0lGSUVEEAASGwoXT1BFUkFUSU9OX0tJTkRfQUREX05PREUQARIdChlPUEVSQVRJT05fS0lORF9EUkFJTl9OT0RFEAISHgoaT1BFUkFUSU9OX0tJTkRfUkVNT1ZFX05PREUQAxIfChtPUEVSQVRJT05fS0lORF9NT1ZFX1JFUExJQ0EQBBIeChpPUEVSQVRJT05fS0lORF9SRVBBSVJfTk9ERRAFKqcBCg5PcGVyYXRpb25TdGF0ZRIfChtPUEVSQVRJT05fU1RBVEVfVU5TUEVDSUZJRUQQABIbChdPUEVSQVRJT05fU1RBVEVfUlVOTklORxABEh4KGk9QRVJBVElPTl9TVEFURV9DQU5DRUxMSU5HEAISGAoUT1BFUkFUSU9OX1NUQVRFX0RPTkUQAxIdChlPUEVSQVRJT05fU1RBVEVfQ0FOQ0VMTEVEEAQymgsKB0NsdXN0ZXISWAoPRGVzY3JpYmVDbHVzdGVyEiEucmFmdG1xLnYxLkRlc2NyaWJlQ2x1c3RlclJlcXVlc3QaIi5yYWZ0bXEudjEuRGVzY3JpYmVDbHVzdGVyUmVzcG9uc2USTwoMTGlzdFJlcGxpY2FzEh4ucmFmdG1xLnYxLkxpc3RSZXBsaWNhc1JlcXVlc3QaHy5yYWZ0bXEudjEuTGlzdFJlcGxpY2FzUmVzcG9uc2USVQoOVHJhbnNmZXJMZWFkZXISIC5yYWZ0bXEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0GiEucmFmdG1xLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USZAoTUmFpc2VDbHVzdGVyVmVyc2lvbhIlLnJhZnRtcS52MS5SYWlzZUNsdXN0ZXJWZXJzaW9uUmVxdWVzdBomLnJhZnRtcS52MS5SYWlzZUNsdXN0ZXJWZXJzaW9uUmVzcG9uc2USQAoHQWRkTm9kZRIZLnJhZnRtcS52MS5BZGROb2RlUmVxdWVzdBoaLnJhZnRtcS52MS5BZGROb2RlUmVzcG9uc2USRgoJRHJhaW5Ob2RlEhsucmFmdG1xLnYxLkRyYWluTm9kZVJlcXVlc3QaHC5yYWZ0bXEudjEuRHJhaW5Ob2RlUmVzcG9uc2USSQoKUmVtb3ZlTm9kZRIcLnJhZnRtcS52MS5SZW1vdmVOb2RlUmVxdWVzdBodLnJhZnRtcS52MS5SZW1vdmVOb2RlUmVzcG9uc2USTAoLTW92ZVJlcGxpY2ESHS5yYWZ0bXEudjEuTW92ZVJlcGxpY2FSZXF1ZXN0Gh4ucmFmdG1xLnYxLk1vdmVSZXBsaWNhUmVzcG9uc2UScAoXQ2hhbmdlUmVwbGljYXRpb25GYWN0b3ISKS5yYWZ0bXEudjEuQ2hhbmdlUmVwbGljYXRpb25GYWN0b3JSZXF1ZXN0GioucmFmdG1xLnYxLkNoYW5nZVJlcGxpY2F0aW9uRmFjdG9yUmVzcG9uc2USSQoKUmVwYWlyTm9kZRIcLnJhZnRtcS52MS5SZXBhaXJOb2RlUmVxdWVzdBodLnJhZnRtcS52MS5SZXBhaXJOb2RlUmVzcG9uc2USQAoHQmFsYW5jZRIZLnJhZnRtcS52MS5CYWxhbmNlUmVxdWVzdBoaLnJhZnRtcS52MS5CYWxhbmNlUmVzcG9uc2USQAoHUmVjb3ZlchIZLnJhZnRtcS52MS5SZWNvdmVyUmVxdWVzdBoaLnJhZnRtcS52MS5SZWNvdmVyUmVzcG9uc2USYQoSUmVzdG9yZUxvc3RSZWNvcmRzEiQucmFmdG1xLnYxLlJlc3RvcmVMb3N0UmVjb3Jkc1JlcXVlc3QaJS5yYWZ0bXEudjEuUmVzdG9yZUxvc3RSZWNvcmRzUmVzcG9uc2USXgoRR2l2ZVVwTG9zdFJlY29yZHMSIy5yYWZ0bXEudjEuR2l2ZVVwTG9zdFJlY29yZHNSZXF1ZXN0GiQucmFmdG1xLnYxLkdpdmVVcExvc3RSZWNvcmRzUmVzcG9uc2USVQoOTGlzdE9wZXJhdGlvbnMSIC5yYWZ0bXEudjEuTGlzdE9wZXJhdGlvbnNSZXF1ZXN0GiEucmFmdG1xLnYxLkxpc3RPcGVyYXRpb25zUmVzcG9uc2USTwoMR2V0T3BlcmF0aW9uEh4ucmFmdG1xLnYxLkdldE9wZXJhdGlvblJlcXVlc3QaHy5yYWZ0bXEudjEuR2V0T3BlcmF0aW9uUmVzcG9uc2USWAoPQ2FuY2VsT3BlcmF0aW9uEiEucmFmdG1xLnYxLkNhbmNlbE9wZXJhdGlvblJlcXVlc3QaIi5yYWZ0bXEudjEuQ2FuY2VsT3BlcmF0aW9uUmVzcG9uc2ViBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_broker, file_raftmq_v1_rules, file_raftmq_v1_types]);
+  fileDesc("ChdyYWZ0bXEvdjEvY2x1c3Rlci5wcm90bxIJcmFmdG1xLnYxIkEKFkRlc2NyaWJlQ2x1c3RlclJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoDRIWCg53aXRob3V0X3RvcGljcxgCIAEoCCKrAgoLQ2x1c3Rlck5vZGUSIQoEaW5mbxgBIAEoCzITLnJhZnRtcS52MS5Ob2RlSW5mbxISCgpib290X2NvdW50GAIgASgEEi0KCmxhc3RfaGVhcmQYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFgoObGVkX3BhcnRpdGlvbnMYBCABKA0SEAoIcmVwbGljYXMYBSABKA0SGAoQY29udHJvbGxlcl92b3RlchgGIAEoCBIoCgpkaXNrX2xldmVsGAcgASgOMhQucmFmdG1xLnYxLkRpc2tMZXZlbBIPCgdsZWF2aW5nGAggASgIEhsKE21heF9jbHVzdGVyX3ZlcnNpb24YCSABKA0SGgoSZHJhaW5fb3BlcmF0aW9uX2lkGAogASgEIooBCg5DbHVzdGVyVmVyc2lvbhIPCgd2ZXJzaW9uGAEgASgNEg4KBm5ld2VzdBgCIAEoDRIXCg9iZWhpbmRfbm9kZV9pZHMYAyADKA0SGAoQdW5oZWFyZF9ub2RlX2lkcxgEIAMoDRIkCgRob2xkGAUgASgLMhYucmFmdG1xLnYxLlZlcnNpb25Ib2xkInwKC1ZlcnNpb25Ib2xkEg8KB3ZlcnNpb24YASABKA0SKwoIcmlzZXNfaW4YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SGAoQaGVsZF9ieV9ub2RlX2lkcxgDIAMoDRIVCg1hd2F5X25vZGVfaWRzGAQgAygNIkQKGlJhaXNlQ2x1c3RlclZlcnNpb25SZXF1ZXN0Eg8KB3ZlcnNpb24YASABKA0SFQoNdmFsaWRhdGVfb25seRgCIAEoCCJ0ChtSYWlzZUNsdXN0ZXJWZXJzaW9uUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEioKB3ZlcnNpb24YAiABKAsyGS5yYWZ0bXEudjEuQ2x1c3RlclZlcnNpb24iVQoITm9kZUxpbmsSDwoHbm9kZV9pZBgBIAEoDRIRCgljb25uZWN0ZWQYAiABKAgSDQoFaGVhcmQYAyABKAgSFgoOcmVsYXlfbm9kZV9pZHMYBCADKA0i+QUKCE5vZGVWaWV3EhgKEHNvZnR3YXJlX3ZlcnNpb24YASABKAkSIgoFbGlua3MYAiADKAsyEy5yYWZ0bXEudjEuTm9kZUxpbmsSFgoObWV0YWRhdGFfaW5kZXgYAyABKAQSDwoHdW5yZWFkeRgEIAMoCRIoCgpyZXN0cmFpbnRzGAUgAygLMhQucmFmdG1xLnYxLlJlc3RyYWludBIMCgRvcGVuGAYgASgIEjcKE2NlcnRpZmljYXRlX2V4cGlyZXMYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhQKDGFjY2VwdHNfYm90aBgIIAEoCBIaChJwbGFpbl90ZXh0X2NsaWVudHMYCSADKAkSHAoUZW5mb3JjZXNfcGVybWlzc2lvbnMYCiABKAgSDwoHc3VzcGVjdBgLIAEoCBIsCg1taXNzaW5nX3J1bGVzGAwgAygLMhUucmFmdG1xLnYxLkFjY2Vzc1J1bGUSGAoQbmFtZWxlc3NfY2xpZW50cxgNIAMoCRIUCgxzbG93X3N5bmNfbXMYDiABKA0SDwoHdGltZV9tcxgPIAEoBBIOCgZkYW1hZ2UYECADKAkSKQoKc2F0dXJhdGlvbhgRIAEoCzIVLnJhZnRtcS52MS5TYXR1cmF0aW9uEkgKE2NsaWVudF9jZXJ0aWZpY2F0ZXMYEiADKAsyKy5yYWZ0bXEudjEuTm9kZVZpZXcuQ2xpZW50Q2VydGlmaWNhdGVzRW50cnkSHAoUY2VydGlmaWNhdGVfcHJvYmxlbXMYEyADKAkSGgoScHJvYmF0aW9uX25vZGVfaWRzGBQgAygNEi8KDmRhbWFnZV9yZXBvcnRzGBUgAygLMhcucmFmdG1xLnYxLkRhbWFnZVJlcG9ydBpVChdDbGllbnRDZXJ0aWZpY2F0ZXNFbnRyeRILCgNrZXkYASABKAkSKQoFdmFsdWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wOgI4ASI+CgxEYW1hZ2VSZXBvcnQSDAoEdGV4dBgBIAEoCRINCgV0b3BpYxgCIAEoCRIRCglwYXJ0aXRpb24YAyABKA0iXQoKU2F0dXJhdGlvbhITCgtjcHVfd2FpdF9tcxgBIAEoDRIWCg5tZW1vcnlfd2FpdF9tcxgCIAEoDRIiCgV1c2VycxgDIAMoCzITLnJhZnRtcS52MS5Vc2VyTG9hZCKNAQoIVXNlckxvYWQSDAoEdXNlchgBIAEoCRISCgp0aW1lX3NoYXJlGAIgASgBEhYKDnJlc2VydmVkX2J5dGVzGAMgASgEEhMKC2Nvbm5lY3Rpb25zGAQgASgNEhoKEmJ1c2llc3RfY29ubmVjdGlvbhgFIAEoCRIWCg5jYW5faGF2ZV9xdW90YRgGIAEoCCJdCglSZXN0cmFpbnQSDQoFdG9waWMYASABKAkSEgoKcGFydGl0aW9ucxgCIAMoDRINCgVjYXVzZRgDIAEoCRINCgVncm91cBgEIAEoCRIPCgdyZWZ1c2VzGAUgASgIIsYCChdEZXNjcmliZUNsdXN0ZXJSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISFAoMY2x1c3Rlcl9uYW1lGAIgASgJEiUKBW5vZGVzGAMgAygLMhYucmFmdG1xLnYxLkNsdXN0ZXJOb2RlEhoKEmNvbnRyb2xsZXJfbm9kZV9pZBgEIAEoDRIYChBjb250cm9sbGVyX2Vwb2NoGAUgASgEEiQKBnRvcGljcxgGIAMoCzIULnJhZnRtcS52MS5Ub3BpY0luZm8SKgoHdmVyc2lvbhgHIAEoCzIZLnJhZnRtcS52MS5DbHVzdGVyVmVyc2lvbhIhCgR2aWV3GAggASgLMhMucmFmdG1xLnYxLk5vZGVWaWV3EhgKEHJlbW92ZWRfbm9kZV9pZHMYCSADKA0iTAoTTGlzdFJlcGxpY2FzUmVxdWVzdBIOCgZ0b3BpY3MYASADKAkSFAoMYXRfbG9nX2luZGV4GAIgASgEEg8KB25vZGVfaWQYAyABKA0i0wMKDFJlcGxpY2FTdGF0ZRINCgV0b3BpYxgBIAEoCRIRCglwYXJ0aXRpb24YAiABKA0SEAoIZ3JvdXBfaWQYAyABKAQSDAoEcm9sZRgEIAEoCRIMCgR0ZXJtGAUgASgEEhYKDmxlYWRlcl9ub2RlX2lkGAYgASgNEhIKCmxhc3RfaW5kZXgYByABKAQSFwoPcGVyc2lzdGVkX2luZGV4GAggASgEEhQKDGNvbW1pdF9pbmRleBgJIAEoBBIVCg1hcHBsaWVkX2luZGV4GAogASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYCyABKAQSFgoObG9nX2VuZF9vZmZzZXQYDCABKAQSFgoOaGlnaF93YXRlcm1hcmsYDSABKAQSDwoHc3VzcGVjdBgOIAEoCBIPCgdpbl9zeW5jGA8gAygNEi0KA2xhZxgQIAMoCzIgLnJhZnRtcS52MS5SZXBsaWNhU3RhdGUuTGFnRW50cnkSEgoKY2hhaW5faGFzaBgRIAEoDBITCgtjaGFpbl9pbmRleBgSIAEoBBIRCglsb2dfYnl0ZXMYEyABKAQaKgoITGFnRW50cnkSCwoDa2V5GAEgASgNEg0KBXZhbHVlGAIgASgEOgI4ASJsChRMaXN0UmVwbGljYXNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISKQoIcmVwbGljYXMYAiADKAsyFy5yYWZ0bXEudjEuUmVwbGljYVN0YXRlIk0KFVRyYW5zZmVyTGVhZGVyUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIRCglwYXJ0aXRpb24YAiABKA0SEgoKdG9fbm9kZV9pZBgDIAEoDSJDChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlciKJAwoJT3BlcmF0aW9uEhQKDG9wZXJhdGlvbl9pZBgBIAEoBBImCgRraW5kGAIgASgOMhgucmFmdG1xLnYxLk9wZXJhdGlvbktpbmQSKAoFc3RhdGUYAyABKA4yGS5yYWZ0bXEudjEuT3BlcmF0aW9uU3RhdGUSDwoHbm9kZV9pZBgEIAEoDRINCgV0b3BpYxgFIAEoCRIRCglwYXJ0aXRpb24YBiABKA0SEgoKdG9fbm9kZV9pZBgHIAEoDRINCgVtb3ZlcxgIIAEoDRISCgptb3Zlc19sZWZ0GAkgASgNEg4KBnJlYXNvbhgKIAEoCRIrCgdzdGFydGVkGAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIpCgVlbmRlZBgMIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASJgoEcGxhbhgNIAEoCzIYLnJhZnRtcS52MS5PcGVyYXRpb25QbGFuEhoKEnJlcGxpY2F0aW9uX2ZhY3RvchgOIAEoDSKJAQoNT3BlcmF0aW9uUGxhbhIlCgVtb3ZlcxgBIAMoCzIWLnJhZnRtcS52MS5QbGFubmVkTW92ZRIrCghkdXJhdGlvbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIkCgZzaGFyZXMYAyADKAsyFC5yYWZ0bXEudjEuTm9kZVNoYXJlImgKC1BsYW5uZWRNb3ZlEg0KBXRvcGljGAEgASgJEhEKCXBhcnRpdGlvbhgCIAEoDRIUCgxmcm9tX25vZGVfaWQYAyABKA0SEgoKdG9fbm9kZV9pZBgEIAEoDRINCgVieXRlcxgFIAEoBCKSAQoJTm9kZVNoYXJlEg8KB25vZGVfaWQYASABKA0SEAoIcmVwbGljYXMYAiABKA0SFgoOcmVwbGljYXNfYWZ0ZXIYAyABKA0SDwoHbGVhZGVycxgEIAEoDRIVCg1sZWFkZXJzX2FmdGVyGAUgASgNEg0KBWJ5dGVzGAYgASgEEhMKC2J5dGVzX2FmdGVyGAcgASgEIl4KDkFkZE5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKA0SEQoJcGVlcl9ob3N0GAIgASgJEhEKCXBlZXJfcG9ydBgDIAEoDRIVCg12YWxpZGF0ZV9vbmx5GAQgASgIImUKD0FkZE5vZGVSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI6ChBEcmFpbk5vZGVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKA0SFQoNdmFsaWRhdGVfb25seRgCIAEoCCJnChFEcmFpbk5vZGVSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI7ChFSZW1vdmVOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgNEhUKDXZhbGlkYXRlX29ubHkYAiABKAgiaAoSUmVtb3ZlTm9kZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIokBChJNb3ZlUmVwbGljYVJlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhQKDGZyb21fbm9kZV9pZBgDIAEoDRISCgp0b19ub2RlX2lkGAQgASgNEhUKDXZhbGlkYXRlX29ubHkYBSABKAgSEAoIbm9kZV9pZHMYBiADKA0iYgoeQ2hhbmdlUmVwbGljYXRpb25GYWN0b3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhoKEnJlcGxpY2F0aW9uX2ZhY3RvchgCIAEoDRIVCg12YWxpZGF0ZV9vbmx5GAMgASgIInUKH0NoYW5nZVJlcGxpY2F0aW9uRmFjdG9yUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKCW9wZXJhdGlvbhgCIAEoCzIULnJhZnRtcS52MS5PcGVyYXRpb24iaQoTTW92ZVJlcGxpY2FSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiI7ChFSZXBhaXJOb2RlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgNEhUKDXZhbGlkYXRlX29ubHkYAiABKAgiaAoSUmVwYWlyTm9kZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIicKDkJhbGFuY2VSZXF1ZXN0EhUKDXZhbGlkYXRlX29ubHkYASABKAgiZQoPQmFsYW5jZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCglvcGVyYXRpb24YAiABKAsyFC5yYWZ0bXEudjEuT3BlcmF0aW9uIiEKDlJlY292ZXJSZXF1ZXN0Eg8KB3BsYW5faWQYASABKAkirwEKD1JlY292ZXJSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHcGxhbl9pZBgCIAEoCRIoCghnaXZlbl91cBgDIAMoCzIWLnJhZnRtcS52MS5HaXZlblVwRGlzaxIoCgZncm91cHMYBCADKAsyGC5yYWZ0bXEudjEuR3JvdXBSZWNvdmVyeRIMCgRkb25lGAUgASgIIkIKC0dpdmVuVXBEaXNrEg8KB25vZGVfaWQYASABKA0SEAoIc3RvcmVfaWQYAiABKAQSEAoIcmVwbGFjZWQYAyABKAgilAIKDUdyb3VwUmVjb3ZlcnkSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhAKCGdyb3VwX2lkGAMgASgEEhYKDmxlYWRlcl9ub2RlX2lkGAQgASgNEhUKDWxlZnRfbm9kZV9pZHMYBSADKA0SFQoNbG9zdF9ub2RlX2lkcxgGIAMoDRIWCg5oaWdoX3dhdGVybWFyaxgHIAEoBBIWCg5sb2dfZW5kX29mZnNldBgIIAEoBBIwCgxuZXdlc3RfZW50cnkYCSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEicKB2RhbWFnZWQYCiADKAsyFi5yYWZ0bXEudjEuRGFtYWdlZENvcHkiMgoLRGFtYWdlZENvcHkSDwoHbm9kZV9pZBgBIAEoDRISCgplbmRfb2Zmc2V0GAIgASgEImcKGVJlc3RvcmVMb3N0UmVjb3Jkc1JlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEigKB2VudHJpZXMYAyADKAsyFy5yYWZ0bXEudjEuTG9nRW50cnlDb3B5Ii8KDExvZ0VudHJ5Q29weRIOCgZoZWFkZXIYASABKAwSDwoHcGF5bG9hZBgCIAEoDCJYChpSZXN0b3JlTG9zdFJlY29yZHNSZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHb2Zmc2V0cxgCIAEoBCJnChhHaXZlVXBMb3N0UmVjb3Jkc1JlcXVlc3QSDQoFdG9waWMYASABKAkSEQoJcGFydGl0aW9uGAIgASgNEhQKDGZpcnN0X29mZnNldBgDIAEoBBITCgtsYXN0X29mZnNldBgEIAEoBCJXChlHaXZlVXBMb3N0UmVjb3Jkc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIPCgdvZmZzZXRzGAIgASgEIhcKFUxpc3RPcGVyYXRpb25zUmVxdWVzdCJtChZMaXN0T3BlcmF0aW9uc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIoCgpvcGVyYXRpb25zGAIgAygLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiIrChNHZXRPcGVyYXRpb25SZXF1ZXN0EhQKDG9wZXJhdGlvbl9pZBgBIAEoBCJqChRHZXRPcGVyYXRpb25SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbiIuChZDYW5jZWxPcGVyYXRpb25SZXF1ZXN0EhQKDG9wZXJhdGlvbl9pZBgBIAEoBCJtChdDYW5jZWxPcGVyYXRpb25SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISJwoJb3BlcmF0aW9uGAIgASgLMhQucmFmdG1xLnYxLk9wZXJhdGlvbipmCglEaXNrTGV2ZWwSGgoWRElTS19MRVZFTF9VTlNQRUNJRklFRBAAEhQKEERJU0tfTEVWRUxfQU1QTEUQARISCg5ESVNLX0xFVkVMX0xPVxACEhMKD0RJU0tfTEVWRUxfRlVMTBADKswBCg1PcGVyYXRpb25LaW5kEh4KGk9QRVJBVElPTl9LSU5EX1VOU1BFQ0lGSUVEEAASGwoXT1BFUkFUSU9OX0tJTkRfQUREX05PREUQARIdChlPUEVSQVRJT05fS0lORF9EUkFJTl9OT0RFEAISHgoaT1BFUkFUSU9OX0tJTkRfUkVNT1ZFX05PREUQAxIfChtPUEVSQVRJT05fS0lORF9NT1ZFX1JFUExJQ0EQBBIeChpPUEVSQVRJT05fS0lORF9SRVBBSVJfTk9ERRAFKqcBCg5PcGVyYXRpb25TdGF0ZRIfChtPUEVSQVRJT05fU1RBVEVfVU5TUEVDSUZJRUQQABIbChdPUEVSQVRJT05fU1RBVEVfUlVOTklORxABEh4KGk9QRVJBVElPTl9TVEFURV9DQU5DRUxMSU5HEAISGAoUT1BFUkFUSU9OX1NUQVRFX0RPTkUQAxIdChlPUEVSQVRJT05fU1RBVEVfQ0FOQ0VMTEVEEAQymgsKB0NsdXN0ZXISWAoPRGVzY3JpYmVDbHVzdGVyEiEucmFmdG1xLnYxLkRlc2NyaWJlQ2x1c3RlclJlcXVlc3QaIi5yYWZ0bXEudjEuRGVzY3JpYmVDbHVzdGVyUmVzcG9uc2USTwoMTGlzdFJlcGxpY2FzEh4ucmFmdG1xLnYxLkxpc3RSZXBsaWNhc1JlcXVlc3QaHy5yYWZ0bXEudjEuTGlzdFJlcGxpY2FzUmVzcG9uc2USVQoOVHJhbnNmZXJMZWFkZXISIC5yYWZ0bXEudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0GiEucmFmdG1xLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USZAoTUmFpc2VDbHVzdGVyVmVyc2lvbhIlLnJhZnRtcS52MS5SYWlzZUNsdXN0ZXJWZXJzaW9uUmVxdWVzdBomLnJhZnRtcS52MS5SYWlzZUNsdXN0ZXJWZXJzaW9uUmVzcG9uc2USQAoHQWRkTm9kZRIZLnJhZnRtcS52MS5BZGROb2RlUmVxdWVzdBoaLnJhZnRtcS52MS5BZGROb2RlUmVzcG9uc2USRgoJRHJhaW5Ob2RlEhsucmFmdG1xLnYxLkRyYWluTm9kZVJlcXVlc3QaHC5yYWZ0bXEudjEuRHJhaW5Ob2RlUmVzcG9uc2USSQoKUmVtb3ZlTm9kZRIcLnJhZnRtcS52MS5SZW1vdmVOb2RlUmVxdWVzdBodLnJhZnRtcS52MS5SZW1vdmVOb2RlUmVzcG9uc2USTAoLTW92ZVJlcGxpY2ESHS5yYWZ0bXEudjEuTW92ZVJlcGxpY2FSZXF1ZXN0Gh4ucmFmdG1xLnYxLk1vdmVSZXBsaWNhUmVzcG9uc2UScAoXQ2hhbmdlUmVwbGljYXRpb25GYWN0b3ISKS5yYWZ0bXEudjEuQ2hhbmdlUmVwbGljYXRpb25GYWN0b3JSZXF1ZXN0GioucmFmdG1xLnYxLkNoYW5nZVJlcGxpY2F0aW9uRmFjdG9yUmVzcG9uc2USSQoKUmVwYWlyTm9kZRIcLnJhZnRtcS52MS5SZXBhaXJOb2RlUmVxdWVzdBodLnJhZnRtcS52MS5SZXBhaXJOb2RlUmVzcG9uc2USQAoHQmFsYW5jZRIZLnJhZnRtcS52MS5CYWxhbmNlUmVxdWVzdBoaLnJhZnRtcS52MS5CYWxhbmNlUmVzcG9uc2USQAoHUmVjb3ZlchIZLnJhZnRtcS52MS5SZWNvdmVyUmVxdWVzdBoaLnJhZnRtcS52MS5SZWNvdmVyUmVzcG9uc2USYQoSUmVzdG9yZUxvc3RSZWNvcmRzEiQucmFmdG1xLnYxLlJlc3RvcmVMb3N0UmVjb3Jkc1JlcXVlc3QaJS5yYWZ0bXEudjEuUmVzdG9yZUxvc3RSZWNvcmRzUmVzcG9uc2USXgoRR2l2ZVVwTG9zdFJlY29yZHMSIy5yYWZ0bXEudjEuR2l2ZVVwTG9zdFJlY29yZHNSZXF1ZXN0GiQucmFmdG1xLnYxLkdpdmVVcExvc3RSZWNvcmRzUmVzcG9uc2USVQoOTGlzdE9wZXJhdGlvbnMSIC5yYWZ0bXEudjEuTGlzdE9wZXJhdGlvbnNSZXF1ZXN0GiEucmFmdG1xLnYxLkxpc3RPcGVyYXRpb25zUmVzcG9uc2USTwoMR2V0T3BlcmF0aW9uEh4ucmFmdG1xLnYxLkdldE9wZXJhdGlvblJlcXVlc3QaHy5yYWZ0bXEudjEuR2V0T3BlcmF0aW9uUmVzcG9uc2USWAoPQ2FuY2VsT3BlcmF0aW9uEiEucmFmdG1xLnYxLkNhbmNlbE9wZXJhdGlvblJlcXVlc3QaIi5yYWZ0bXEudjEuQ2FuY2VsT3BlcmF0aW9uUmVzcG9uc2ViBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_broker, file_raftmq_v1_rules, file_raftmq_v1_types]);
 
 /**
  * @generated from message raftmq.v1.DescribeClusterRequest
@@ -103,6 +103,13 @@ export type ClusterNode = Message<"raftmq.v1.ClusterNode"> & {
    * @generated from field: uint32 max_cluster_version = 9;
    */
   maxClusterVersion: number;
+
+  /**
+   * The operation that is draining it, or 0 if none is running.
+   *
+   * @generated from field: uint64 drain_operation_id = 10;
+   */
+  drainOperationId: bigint;
 };
 
 /**
@@ -438,6 +445,13 @@ export type NodeView = Message<"raftmq.v1.NodeView"> & {
    * @generated from field: repeated uint32 probation_node_ids = 20;
    */
   probationNodeIds: number[];
+
+  /**
+   * The same problems as `damage`, each with the partition that it concerns.
+   *
+   * @generated from field: repeated raftmq.v1.DamageReport damage_reports = 21;
+   */
+  damageReports: DamageReport[];
 };
 
 /**
@@ -446,6 +460,39 @@ export type NodeView = Message<"raftmq.v1.NodeView"> & {
  */
 export const NodeViewSchema: GenMessage<NodeView> = /*@__PURE__*/
   messageDesc(file_raftmq_v1_cluster, 7);
+
+/**
+ * Damage that a node could not repair.
+ *
+ * @generated from message raftmq.v1.DamageReport
+ */
+export type DamageReport = Message<"raftmq.v1.DamageReport"> & {
+  /**
+   * A sentence that describes the damage, and what to do.
+   *
+   * @generated from field: string text = 1;
+   */
+  text: string;
+
+  /**
+   * It is empty if the damage is not in a partition, such as in the metadata.
+   *
+   * @generated from field: string topic = 2;
+   */
+  topic: string;
+
+  /**
+   * @generated from field: uint32 partition = 3;
+   */
+  partition: number;
+};
+
+/**
+ * Describes the message raftmq.v1.DamageReport.
+ * Use `create(DamageReportSchema)` to create a new message.
+ */
+export const DamageReportSchema: GenMessage<DamageReport> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_cluster, 8);
 
 /**
  * What a saturated node is short of, and who takes most of it.
@@ -480,7 +527,7 @@ export type Saturation = Message<"raftmq.v1.Saturation"> & {
  * Use `create(SaturationSchema)` to create a new message.
  */
 export const SaturationSchema: GenMessage<Saturation> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 8);
+  messageDesc(file_raftmq_v1_cluster, 9);
 
 /**
  * What one user takes of a saturated node. Names are printable, and truncated to 128 characters.
@@ -537,7 +584,7 @@ export type UserLoad = Message<"raftmq.v1.UserLoad"> & {
  * Use `create(UserLoadSchema)` to create a new message.
  */
 export const UserLoadSchema: GenMessage<UserLoad> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 9);
+  messageDesc(file_raftmq_v1_cluster, 10);
 
 /**
  * A throttle: something that holds back a topic's producers.
@@ -582,7 +629,7 @@ export type Restraint = Message<"raftmq.v1.Restraint"> & {
  * Use `create(RestraintSchema)` to create a new message.
  */
 export const RestraintSchema: GenMessage<Restraint> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 10);
+  messageDesc(file_raftmq_v1_cluster, 11);
 
 /**
  * @generated from message raftmq.v1.DescribeClusterResponse
@@ -641,7 +688,7 @@ export type DescribeClusterResponse = Message<"raftmq.v1.DescribeClusterResponse
  * Use `create(DescribeClusterResponseSchema)` to create a new message.
  */
 export const DescribeClusterResponseSchema: GenMessage<DescribeClusterResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 11);
+  messageDesc(file_raftmq_v1_cluster, 12);
 
 /**
  * @generated from message raftmq.v1.ListReplicasRequest
@@ -675,7 +722,7 @@ export type ListReplicasRequest = Message<"raftmq.v1.ListReplicasRequest"> & {
  * Use `create(ListReplicasRequestSchema)` to create a new message.
  */
 export const ListReplicasRequestSchema: GenMessage<ListReplicasRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 12);
+  messageDesc(file_raftmq_v1_cluster, 13);
 
 /**
  * @generated from message raftmq.v1.ReplicaState
@@ -794,7 +841,7 @@ export type ReplicaState = Message<"raftmq.v1.ReplicaState"> & {
  * Use `create(ReplicaStateSchema)` to create a new message.
  */
 export const ReplicaStateSchema: GenMessage<ReplicaState> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 13);
+  messageDesc(file_raftmq_v1_cluster, 14);
 
 /**
  * @generated from message raftmq.v1.ListReplicasResponse
@@ -816,7 +863,7 @@ export type ListReplicasResponse = Message<"raftmq.v1.ListReplicasResponse"> & {
  * Use `create(ListReplicasResponseSchema)` to create a new message.
  */
 export const ListReplicasResponseSchema: GenMessage<ListReplicasResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 14);
+  messageDesc(file_raftmq_v1_cluster, 15);
 
 /**
  * @generated from message raftmq.v1.TransferLeaderRequest
@@ -847,7 +894,7 @@ export type TransferLeaderRequest = Message<"raftmq.v1.TransferLeaderRequest"> &
  * Use `create(TransferLeaderRequestSchema)` to create a new message.
  */
 export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 15);
+  messageDesc(file_raftmq_v1_cluster, 16);
 
 /**
  * @generated from message raftmq.v1.TransferLeaderResponse
@@ -864,7 +911,7 @@ export type TransferLeaderResponse = Message<"raftmq.v1.TransferLeaderResponse">
  * Use `create(TransferLeaderResponseSchema)` to create a new message.
  */
 export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 16);
+  messageDesc(file_raftmq_v1_cluster, 17);
 
 /**
  * @generated from message raftmq.v1.Operation
@@ -962,7 +1009,7 @@ export type Operation = Message<"raftmq.v1.Operation"> & {
  * Use `create(OperationSchema)` to create a new message.
  */
 export const OperationSchema: GenMessage<Operation> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 17);
+  messageDesc(file_raftmq_v1_cluster, 18);
 
 /**
  * @generated from message raftmq.v1.OperationPlan
@@ -995,7 +1042,7 @@ export type OperationPlan = Message<"raftmq.v1.OperationPlan"> & {
  * Use `create(OperationPlanSchema)` to create a new message.
  */
 export const OperationPlanSchema: GenMessage<OperationPlan> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 18);
+  messageDesc(file_raftmq_v1_cluster, 19);
 
 /**
  * @generated from message raftmq.v1.PlannedMove
@@ -1038,7 +1085,7 @@ export type PlannedMove = Message<"raftmq.v1.PlannedMove"> & {
  * Use `create(PlannedMoveSchema)` to create a new message.
  */
 export const PlannedMoveSchema: GenMessage<PlannedMove> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 19);
+  messageDesc(file_raftmq_v1_cluster, 20);
 
 /**
  * A node's share of all partitions, before and after the operation.
@@ -1089,7 +1136,7 @@ export type NodeShare = Message<"raftmq.v1.NodeShare"> & {
  * Use `create(NodeShareSchema)` to create a new message.
  */
 export const NodeShareSchema: GenMessage<NodeShare> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 20);
+  messageDesc(file_raftmq_v1_cluster, 21);
 
 /**
  * @generated from message raftmq.v1.AddNodeRequest
@@ -1126,7 +1173,7 @@ export type AddNodeRequest = Message<"raftmq.v1.AddNodeRequest"> & {
  * Use `create(AddNodeRequestSchema)` to create a new message.
  */
 export const AddNodeRequestSchema: GenMessage<AddNodeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 21);
+  messageDesc(file_raftmq_v1_cluster, 22);
 
 /**
  * @generated from message raftmq.v1.AddNodeResponse
@@ -1148,7 +1195,7 @@ export type AddNodeResponse = Message<"raftmq.v1.AddNodeResponse"> & {
  * Use `create(AddNodeResponseSchema)` to create a new message.
  */
 export const AddNodeResponseSchema: GenMessage<AddNodeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 22);
+  messageDesc(file_raftmq_v1_cluster, 23);
 
 /**
  * @generated from message raftmq.v1.DrainNodeRequest
@@ -1172,7 +1219,7 @@ export type DrainNodeRequest = Message<"raftmq.v1.DrainNodeRequest"> & {
  * Use `create(DrainNodeRequestSchema)` to create a new message.
  */
 export const DrainNodeRequestSchema: GenMessage<DrainNodeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 23);
+  messageDesc(file_raftmq_v1_cluster, 24);
 
 /**
  * @generated from message raftmq.v1.DrainNodeResponse
@@ -1194,7 +1241,7 @@ export type DrainNodeResponse = Message<"raftmq.v1.DrainNodeResponse"> & {
  * Use `create(DrainNodeResponseSchema)` to create a new message.
  */
 export const DrainNodeResponseSchema: GenMessage<DrainNodeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 24);
+  messageDesc(file_raftmq_v1_cluster, 25);
 
 /**
  * @generated from message raftmq.v1.RemoveNodeRequest
@@ -1218,7 +1265,7 @@ export type RemoveNodeRequest = Message<"raftmq.v1.RemoveNodeRequest"> & {
  * Use `create(RemoveNodeRequestSchema)` to create a new message.
  */
 export const RemoveNodeRequestSchema: GenMessage<RemoveNodeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 25);
+  messageDesc(file_raftmq_v1_cluster, 26);
 
 /**
  * @generated from message raftmq.v1.RemoveNodeResponse
@@ -1240,7 +1287,7 @@ export type RemoveNodeResponse = Message<"raftmq.v1.RemoveNodeResponse"> & {
  * Use `create(RemoveNodeResponseSchema)` to create a new message.
  */
 export const RemoveNodeResponseSchema: GenMessage<RemoveNodeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 26);
+  messageDesc(file_raftmq_v1_cluster, 27);
 
 /**
  * @generated from message raftmq.v1.MoveReplicaRequest
@@ -1287,7 +1334,7 @@ export type MoveReplicaRequest = Message<"raftmq.v1.MoveReplicaRequest"> & {
  * Use `create(MoveReplicaRequestSchema)` to create a new message.
  */
 export const MoveReplicaRequestSchema: GenMessage<MoveReplicaRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 27);
+  messageDesc(file_raftmq_v1_cluster, 28);
 
 /**
  * @generated from message raftmq.v1.ChangeReplicationFactorRequest
@@ -1318,7 +1365,7 @@ export type ChangeReplicationFactorRequest = Message<"raftmq.v1.ChangeReplicatio
  * Use `create(ChangeReplicationFactorRequestSchema)` to create a new message.
  */
 export const ChangeReplicationFactorRequestSchema: GenMessage<ChangeReplicationFactorRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 28);
+  messageDesc(file_raftmq_v1_cluster, 29);
 
 /**
  * @generated from message raftmq.v1.ChangeReplicationFactorResponse
@@ -1340,7 +1387,7 @@ export type ChangeReplicationFactorResponse = Message<"raftmq.v1.ChangeReplicati
  * Use `create(ChangeReplicationFactorResponseSchema)` to create a new message.
  */
 export const ChangeReplicationFactorResponseSchema: GenMessage<ChangeReplicationFactorResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 29);
+  messageDesc(file_raftmq_v1_cluster, 30);
 
 /**
  * @generated from message raftmq.v1.MoveReplicaResponse
@@ -1362,7 +1409,7 @@ export type MoveReplicaResponse = Message<"raftmq.v1.MoveReplicaResponse"> & {
  * Use `create(MoveReplicaResponseSchema)` to create a new message.
  */
 export const MoveReplicaResponseSchema: GenMessage<MoveReplicaResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 30);
+  messageDesc(file_raftmq_v1_cluster, 31);
 
 /**
  * @generated from message raftmq.v1.RepairNodeRequest
@@ -1386,7 +1433,7 @@ export type RepairNodeRequest = Message<"raftmq.v1.RepairNodeRequest"> & {
  * Use `create(RepairNodeRequestSchema)` to create a new message.
  */
 export const RepairNodeRequestSchema: GenMessage<RepairNodeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 31);
+  messageDesc(file_raftmq_v1_cluster, 32);
 
 /**
  * @generated from message raftmq.v1.RepairNodeResponse
@@ -1408,7 +1455,7 @@ export type RepairNodeResponse = Message<"raftmq.v1.RepairNodeResponse"> & {
  * Use `create(RepairNodeResponseSchema)` to create a new message.
  */
 export const RepairNodeResponseSchema: GenMessage<RepairNodeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 32);
+  messageDesc(file_raftmq_v1_cluster, 33);
 
 /**
  * @generated from message raftmq.v1.BalanceRequest
@@ -1427,7 +1474,7 @@ export type BalanceRequest = Message<"raftmq.v1.BalanceRequest"> & {
  * Use `create(BalanceRequestSchema)` to create a new message.
  */
 export const BalanceRequestSchema: GenMessage<BalanceRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 33);
+  messageDesc(file_raftmq_v1_cluster, 34);
 
 /**
  * @generated from message raftmq.v1.BalanceResponse
@@ -1449,7 +1496,7 @@ export type BalanceResponse = Message<"raftmq.v1.BalanceResponse"> & {
  * Use `create(BalanceResponseSchema)` to create a new message.
  */
 export const BalanceResponseSchema: GenMessage<BalanceResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 34);
+  messageDesc(file_raftmq_v1_cluster, 35);
 
 /**
  * @generated from message raftmq.v1.RecoverRequest
@@ -1469,7 +1516,7 @@ export type RecoverRequest = Message<"raftmq.v1.RecoverRequest"> & {
  * Use `create(RecoverRequestSchema)` to create a new message.
  */
 export const RecoverRequestSchema: GenMessage<RecoverRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 35);
+  messageDesc(file_raftmq_v1_cluster, 36);
 
 /**
  * @generated from message raftmq.v1.RecoverResponse
@@ -1510,7 +1557,7 @@ export type RecoverResponse = Message<"raftmq.v1.RecoverResponse"> & {
  * Use `create(RecoverResponseSchema)` to create a new message.
  */
 export const RecoverResponseSchema: GenMessage<RecoverResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 36);
+  messageDesc(file_raftmq_v1_cluster, 37);
 
 /**
  * A missing disk of a group that lost its majority. It is never admitted again.
@@ -1541,7 +1588,7 @@ export type GivenUpDisk = Message<"raftmq.v1.GivenUpDisk"> & {
  * Use `create(GivenUpDiskSchema)` to create a new message.
  */
 export const GivenUpDiskSchema: GenMessage<GivenUpDisk> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 37);
+  messageDesc(file_raftmq_v1_cluster, 38);
 
 /**
  * @generated from message raftmq.v1.GroupRecovery
@@ -1616,7 +1663,7 @@ export type GroupRecovery = Message<"raftmq.v1.GroupRecovery"> & {
  * Use `create(GroupRecoverySchema)` to create a new message.
  */
 export const GroupRecoverySchema: GenMessage<GroupRecovery> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 38);
+  messageDesc(file_raftmq_v1_cluster, 39);
 
 /**
  * @generated from message raftmq.v1.DamagedCopy
@@ -1640,7 +1687,7 @@ export type DamagedCopy = Message<"raftmq.v1.DamagedCopy"> & {
  * Use `create(DamagedCopySchema)` to create a new message.
  */
 export const DamagedCopySchema: GenMessage<DamagedCopy> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 39);
+  messageDesc(file_raftmq_v1_cluster, 40);
 
 /**
  * @generated from message raftmq.v1.RestoreLostRecordsRequest
@@ -1670,7 +1717,7 @@ export type RestoreLostRecordsRequest = Message<"raftmq.v1.RestoreLostRecordsReq
  * Use `create(RestoreLostRecordsRequestSchema)` to create a new message.
  */
 export const RestoreLostRecordsRequestSchema: GenMessage<RestoreLostRecordsRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 40);
+  messageDesc(file_raftmq_v1_cluster, 41);
 
 /**
  * An entry of a partition's log, as a backup stores it.
@@ -1694,7 +1741,7 @@ export type LogEntryCopy = Message<"raftmq.v1.LogEntryCopy"> & {
  * Use `create(LogEntryCopySchema)` to create a new message.
  */
 export const LogEntryCopySchema: GenMessage<LogEntryCopy> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 41);
+  messageDesc(file_raftmq_v1_cluster, 42);
 
 /**
  * @generated from message raftmq.v1.RestoreLostRecordsResponse
@@ -1718,7 +1765,7 @@ export type RestoreLostRecordsResponse = Message<"raftmq.v1.RestoreLostRecordsRe
  * Use `create(RestoreLostRecordsResponseSchema)` to create a new message.
  */
 export const RestoreLostRecordsResponseSchema: GenMessage<RestoreLostRecordsResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 42);
+  messageDesc(file_raftmq_v1_cluster, 43);
 
 /**
  * @generated from message raftmq.v1.GiveUpLostRecordsRequest
@@ -1752,7 +1799,7 @@ export type GiveUpLostRecordsRequest = Message<"raftmq.v1.GiveUpLostRecordsReque
  * Use `create(GiveUpLostRecordsRequestSchema)` to create a new message.
  */
 export const GiveUpLostRecordsRequestSchema: GenMessage<GiveUpLostRecordsRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 43);
+  messageDesc(file_raftmq_v1_cluster, 44);
 
 /**
  * @generated from message raftmq.v1.GiveUpLostRecordsResponse
@@ -1776,7 +1823,7 @@ export type GiveUpLostRecordsResponse = Message<"raftmq.v1.GiveUpLostRecordsResp
  * Use `create(GiveUpLostRecordsResponseSchema)` to create a new message.
  */
 export const GiveUpLostRecordsResponseSchema: GenMessage<GiveUpLostRecordsResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 44);
+  messageDesc(file_raftmq_v1_cluster, 45);
 
 /**
  * @generated from message raftmq.v1.ListOperationsRequest
@@ -1789,7 +1836,7 @@ export type ListOperationsRequest = Message<"raftmq.v1.ListOperationsRequest"> &
  * Use `create(ListOperationsRequestSchema)` to create a new message.
  */
 export const ListOperationsRequestSchema: GenMessage<ListOperationsRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 45);
+  messageDesc(file_raftmq_v1_cluster, 46);
 
 /**
  * @generated from message raftmq.v1.ListOperationsResponse
@@ -1813,7 +1860,7 @@ export type ListOperationsResponse = Message<"raftmq.v1.ListOperationsResponse">
  * Use `create(ListOperationsResponseSchema)` to create a new message.
  */
 export const ListOperationsResponseSchema: GenMessage<ListOperationsResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 46);
+  messageDesc(file_raftmq_v1_cluster, 47);
 
 /**
  * @generated from message raftmq.v1.GetOperationRequest
@@ -1830,7 +1877,7 @@ export type GetOperationRequest = Message<"raftmq.v1.GetOperationRequest"> & {
  * Use `create(GetOperationRequestSchema)` to create a new message.
  */
 export const GetOperationRequestSchema: GenMessage<GetOperationRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 47);
+  messageDesc(file_raftmq_v1_cluster, 48);
 
 /**
  * @generated from message raftmq.v1.GetOperationResponse
@@ -1852,7 +1899,7 @@ export type GetOperationResponse = Message<"raftmq.v1.GetOperationResponse"> & {
  * Use `create(GetOperationResponseSchema)` to create a new message.
  */
 export const GetOperationResponseSchema: GenMessage<GetOperationResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 48);
+  messageDesc(file_raftmq_v1_cluster, 49);
 
 /**
  * @generated from message raftmq.v1.CancelOperationRequest
@@ -1869,7 +1916,7 @@ export type CancelOperationRequest = Message<"raftmq.v1.CancelOperationRequest">
  * Use `create(CancelOperationRequestSchema)` to create a new message.
  */
 export const CancelOperationRequestSchema: GenMessage<CancelOperationRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 49);
+  messageDesc(file_raftmq_v1_cluster, 50);
 
 /**
  * @generated from message raftmq.v1.CancelOperationResponse
@@ -1891,7 +1938,7 @@ export type CancelOperationResponse = Message<"raftmq.v1.CancelOperationResponse
  * Use `create(CancelOperationResponseSchema)` to create a new message.
  */
 export const CancelOperationResponseSchema: GenMessage<CancelOperationResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_cluster, 50);
+  messageDesc(file_raftmq_v1_cluster, 51);
 
 /**
  * How much free space a node's disk has.
