@@ -5,7 +5,8 @@ leader.
 
 The metadata log records only that a balance is running, and which moves it has started. The rest of the plan is in
 memory, so the next controller leader makes a new plan from the current placement. The same leader also plans again when
-nodes have gone down or topics were deleted, and its plan cannot continue.
+nodes have gone down or topics were deleted, and its plan cannot continue. A balance that a node's failure has cut short
+ends as cancelled.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from raftmq.common.ids import GroupId, Tick
+from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable_replicas, plan_balance
 from raftmq.core.metadata.cluster_operations import MoveSlots
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
@@ -31,6 +32,8 @@ class _BalanceRun:
     size: Mapping[GroupId, int]
     resumes: Tick
     """The earliest time at which the next move may start."""
+    down_at_start: frozenset[NodeId] = frozenset()
+    """The nodes that the balance was meant to leave out. A later controller leader does not know them."""
 
 
 class Balancer:
@@ -52,11 +55,25 @@ class Balancer:
         # With thousands of partitions this would block the event loop long enough to delay heartbeats.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
-    def set_plan(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
-        """Set or replace the plan of replica moves that a running cluster rebalance carries out."""
-        course = self._runs_by_operation.get(operation)
-        resumes = self._clock.tick() if course is None else course.resumes
-        self._runs_by_operation[operation] = _BalanceRun(plan, measured.size, resumes)
+    def set_plan(
+        self, operation: int, plan: BalancePlan, measured: Measurements, down: frozenset[NodeId] = frozenset()
+    ) -> None:
+        """Set or replace the plan of replica moves that a running cluster rebalance carries out. With the first plan,
+        pass the nodes that are `down`."""
+        if (course := self._runs_by_operation.get(operation)) is None:
+            self._runs_by_operation[operation] = _BalanceRun(plan, measured.size, self._clock.tick(), down)
+        else:
+            course.plan, course.size = plan, measured.size
+            course.down_at_start |= down
+
+    def abandonment_reason(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Return why a rebalance that has nothing left to move has missed its goal, or "" if it has reached it."""
+        course = self._runs_by_operation.get(operation.id)
+        failed = down_nodes(image) - (frozenset() if course is None else course.down_at_start)
+        if not failed:
+            return ""
+        nodes = f"node {min(failed)} is" if len(failed) == 1 else f"nodes {', '.join(map(str, sorted(failed)))} are"
+        return f"the balance stopped early, because {nodes} down; 'raftmq cluster balance' moves the rest later"
 
     def forget(self, operation: int | None = None) -> None:
         """Discard the planned replica moves of the finished rebalance `operation`. Without `operation`, discard those
@@ -134,6 +151,10 @@ class Balancer:
             if {replica.node for replica in replicas} <= set(self._replicas.in_sync(group)):
                 changes.append(AssignmentChanged(group, replicas))
         return changes
+
+
+def down_nodes(image: MetadataImage) -> frozenset[NodeId]:
+    return frozenset(number for number, node in image.nodes.items() if node.fenced and not node.leaving)
 
 
 def _pending_moves(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:

@@ -41,7 +41,7 @@ from raftmq.core.raft.forced_reconfiguration import recovery_era
 from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
-from raftmq.node.controller.balancing import Balancer
+from raftmq.node.controller.balancing import Balancer, down_nodes
 from raftmq.node.controller.cluster_bootstrap import Identify, identify_request
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
@@ -206,7 +206,7 @@ class Operations:
         begun = await self._start_operation(
             lambda image, now: cluster_operations.start_rebalance(image, len(plan.moves), now), timeout_ms
         )
-        self._balancer.set_plan(begun.id, plan, measured)
+        self._balancer.set_plan(begun.id, plan, measured, down_nodes(image))
         return begun
 
     async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
@@ -371,7 +371,8 @@ class Operations:
         if is_balance:
             waits_for = await self._balancer.replan(image, operation)
             if not waits_for:
-                await self._end_operation(operation)
+                reason = self._balancer.abandonment_reason(image, operation)
+                await self._end_operation(operation, is_cancelled=bool(reason), reason=reason)
             return waits_for
         if left := cluster_operations.partitions_left_to_move(image, operation):
             topic, partition = left[0]

@@ -101,7 +101,7 @@ def test_balance_survives_a_controller_restart_and_topic_changes(cluster: Nodes)
     expect_settled(cluster)
 
 
-def test_balance_finishes_without_a_target_node_that_dies(cluster: Nodes) -> None:
+def test_balance_whose_target_node_dies_ends_as_cancelled_and_says_why(cluster: Nodes) -> None:
     controller = cluster.leader()
     if controller == 4:
         cluster.node_core(4).replicas.transfer(GroupId(0), None)
@@ -111,7 +111,8 @@ def test_balance_finishes_without_a_target_node_that_dies(cluster: Nodes) -> Non
     wait_until_moves(cluster)
     cluster.stop(4)
     over = until_over(cluster, operation, 120)
-    assert over.state is OperationState.DONE
+    assert over.state is OperationState.CANCELLED
+    assert "stopped early, because node 4 is down" in over.reason
     moved = replicas_per_node(cluster)[4]
     assert moved < 9, "the others stay where they are"
     cluster.nodes[4].boot()
@@ -121,6 +122,20 @@ def test_balance_finishes_without_a_target_node_that_dies(cluster: Nodes) -> Non
     assert until_over(cluster, ask(cluster, "balance")).state is OperationState.DONE
     assert replicas_per_node(cluster)[4] == 9
     expect_settled(cluster)
+
+
+def test_balance_that_begins_without_a_node_is_done_without_it() -> None:
+    with running(nodes=5) as cluster:
+        spare, *_, down = (node for node in (1, 2, 3, 4, 5) if node != cluster.leader())
+        for node in (spare, down):
+            until_over(cluster, ask(cluster, "drain_node", NodeId(node)))
+        cluster.create_topic("orders", partitions=4)
+        for node in (spare, down):
+            until_over(cluster, ask(cluster, "add_node", NodeId(node), "", 0))
+        cluster.stop(down)
+        cluster.until(lambda: cluster.image(cluster.leader()).nodes[NodeId(down)].fenced, 60)
+        assert until_over(cluster, ask(cluster, "balance"), 120).state is OperationState.DONE
+        assert replicas_per_node(cluster)[spare] == 3
 
 
 def test_cancelled_balance_leaves_every_partition_fully_replicated(cluster: Nodes) -> None:
