@@ -25,6 +25,7 @@ import raftmq.config
 from raftmq.cli import exit_codes, output
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_host
 from raftmq.common.tls.diagnosis import speaks_tls
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.config.default_paths import DEFAULT_CONFIG as DEFAULT_CONFIG
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
@@ -60,7 +61,9 @@ BootstrapOption = Annotated[
 Work = Coroutine[Any, Any, None]
 """The coroutine that a command runs on the event loop."""
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
-TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)]
+TopicArgument = Annotated[
+    str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False, callback=stored_name)
+]
 PartitionsOption = Annotated[
     list[int] | None,
     typer.Option("--partition", "-p", min=0, help="Limit the command to this partition. Can be repeated."),

@@ -24,6 +24,7 @@ from raftmq.common.auth.acl_rules import NAME_MAX, VHOST_SEPARATOR, is_internal_
 NAME_BYTES_MAX = 255
 """The maximum length of the name of a virtual host, which AMQP sets."""
 _INVALID = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
+_ESCAPE = re.compile(r"_x([0-9a-f]{2,5})_")
 _PREFIX_MAX = 100
 """The maximum length of an escaped virtual host name. It leaves room for the names in the virtual host."""
 _HASH_CHARACTERS = 32
@@ -91,6 +92,22 @@ def local_name(broker_name: str) -> str:
 def name_in_same_vhost(broker_name: str, name: str) -> str:
     """Return the internal name of the AMQP queue or exchange `name` in the same virtual host as `broker_name`."""
     return _broker_name(prefix_of(broker_name), name)
+
+
+def stored_name(name: str) -> str:
+    """Return the broker's name for what an operator has written: NAME in the virtual host "/", and VHOST~NAME in any
+    other. A name in "/" that contains a tilde is written as /~NAME. A broker name stays unchanged.
+    """
+    vhost, separator, local = name.partition(VHOST_SEPARATOR)
+    if not _INVALID.search(vhost + local):
+        return name
+    return VirtualHost(vhost).broker_name(local) if separator else _broker_name("", name)
+
+
+def written_name(broker_name: str) -> str:
+    """Undo `stored_name` for display, unless the result would be unprintable or would mean another name."""
+    name = _ESCAPE.sub(lambda match: chr(int(match[1], 16)), broker_name)
+    return name if name.isprintable() and stored_name(name) == broker_name else broker_name
 
 
 @lru_cache(256)

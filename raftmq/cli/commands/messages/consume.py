@@ -30,6 +30,7 @@ from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
 from raftmq.client.consuming.commits import CommitMode
 from raftmq.client.consuming.group_options import AssignorName, GroupOptions
 from raftmq.client.queues.message import QueueMessage
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.errors import OffsetOutOfRange, RaftmqError
 
 IDLE_NOTICE_AFTER_S = 5
@@ -137,6 +138,7 @@ async def consume(
     Without --follow, the command stops at the records that existed when it started. Records are ordered within each
     partition.
     """
+    names = [stored_name(name) for name in names]
     begin = parse_start_position(start, datetime.now(UTC))
     member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
     line = _json_line if as_json else _text_line_formatter(parse_separator(key_separator))

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output, plan_formatting
-from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
+from raftmq.cli.command_runner import JsonOption, Target, TopicArgument, Work, YesOption, client_command, confirm, run
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client import Client
 from raftmq.client.admin.cluster import Cluster, GroupRecovery, RecoveryPlan
@@ -24,7 +24,6 @@ WAIT_MS = 24 * 3600 * 1000
 """The longest time that a command waits for its operation. Ctrl-C stops the wait, but not the operation."""
 
 NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.", show_default=False)]
-TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)]
 PartitionArgument = Annotated[
     int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
 ]

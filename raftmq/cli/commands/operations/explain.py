@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raftmq.cli import output
 from raftmq.cli.amqp_formatting import queue_topic_name
-from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.command_runner import JsonOption, Target, TopicArgument, client_command
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.client.admin.monitoring import Explanation, Monitoring, NextStep, RecordTrace
 from raftmq.errors import RaftmqError
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 app = typer.Typer(
     help="Diagnose the cluster, a partition, a consumer group, a queue, a node or a record.", no_args_is_help=True
 )
-TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.")]
 PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.")]
 _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 

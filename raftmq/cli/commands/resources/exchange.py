@@ -23,12 +23,14 @@ from raftmq.client.admin.exchanges import (
     HeaderMatchName,
     RouteDescription,
 )
-from raftmq.common.virtual_hosts import name_in_same_vhost
+from raftmq.common.virtual_hosts import name_in_same_vhost, stored_name
 from raftmq.errors import AlreadyExists, UnknownExchange, UnknownQueueGroup, UnknownTopic
 
 app = typer.Typer(help="Manage exchanges and bindings, and show where a record would be routed.", no_args_is_help=True)
 
-ExchangeArgument = Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)]
+ExchangeArgument = Annotated[
+    str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False, callback=stored_name)
+]
 RoutingKeyOption = Annotated[
     str, typer.Option("--routing-key", "-k", metavar="KEY", help="The routing key, as words separated by dots.")
 ]
@@ -42,12 +44,18 @@ class BindingOptions:
     """These options identify a binding."""
 
     topic: Annotated[
-        str, typer.Option("--topic", "-t", metavar="TOPIC", help="The destination topic of the binding.")
+        str,
+        typer.Option(
+            "--topic", "-t", metavar="TOPIC", help="The destination topic of the binding.", callback=stored_name
+        ),
     ] = ""
     to_exchange: Annotated[
         str,
         typer.Option(
-            "--to-exchange", metavar="EXCHANGE", help="The destination exchange of the binding, instead of a topic."
+            "--to-exchange",
+            metavar="EXCHANGE",
+            help="The destination exchange of the binding, instead of a topic.",
+            callback=stored_name,
         ),
     ] = ""
     routing_key: Annotated[
@@ -71,7 +79,7 @@ class BindingOptions:
 @client_command
 async def declare(
     target: Target,
-    name: ExchangeArgument,
+    name: Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)],
     kind: Annotated[
         ExchangeKindName,
         typer.Option(
