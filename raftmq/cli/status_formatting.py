@@ -22,7 +22,7 @@ from raftmq.client.types import (
 from raftmq.health.assessment import ClusterSnapshot as ClusterSnapshot
 from raftmq.health.assessment import Health as Health
 from raftmq.health.assessment import Level as Level
-from raftmq.health.assessment import client_certificates, format_numbers, warnings
+from raftmq.health.assessment import NodeState, client_certificates, format_numbers, warnings
 from raftmq.health.assessment import health as health
 from raftmq.health.assessment import unready_reasons as unready_reasons
 from raftmq.health.tls_migration import missing_acl_rules, progress
@@ -30,6 +30,15 @@ from raftmq.health.tls_migration import missing_acl_rules, progress
 _NEW_CLUSTER = 1
 """A copy of the value in ``metadata.feature_gates``, which commands do not import because it needs the server."""
 _COLOURS = {Level.HEALTHY: "green", Level.DEGRADED: "yellow", Level.UNAVAILABLE: "red"}
+_NODE_STATES = {
+    NodeState.UP: "[green]up[/]",
+    NodeState.DOWN: "[red]no answer[/]",
+    NodeState.UNREACHABLE: "[yellow]running, no answer[/]",
+    NodeState.FENCED: "[yellow]fenced[/]",
+    NodeState.DRAINING: "[yellow]draining[/]",
+    NodeState.DRAINED: "[yellow]drained[/]",
+    NodeState.NOT_A_MEMBER: "[yellow]not a member[/]",
+}
 
 
 def render(snapshot: ClusterSnapshot, *, by_process: bool = False) -> RenderableType:
@@ -52,7 +61,7 @@ def render(snapshot: ClusterSnapshot, *, by_process: bool = False) -> Renderable
     rows = [_node_row(snapshot, processes) for processes in groups]
     outsiders = sorted({*snapshot.silent, *snapshot.node_views} - {node.info.node_id for node in cluster.nodes})
     rows += [
-        (node, *("-",) * 2, _format_absent_state(snapshot, node), *("-",) * 5, _format_version(snapshot, node))
+        (node, *("-",) * 2, _NODE_STATES[snapshot.node_state(node)], *("-",) * 5, _format_version(snapshot, node))
         for node in outsiders
     ]
     parts.append(output.table(f"cluster {cluster.name}", NODE_COLUMNS, rows, markup=True))
@@ -85,7 +94,7 @@ def _node_row(snapshot: ClusterSnapshot, processes: Sequence[ClusterNodeDescript
         number,
         f"{node.info.host}:{node.info.port}",
         escape(node.info.rack) or "-",
-        _host_state([_node_state(snapshot, process) for process in processes]),
+        _host_state([_NODE_STATES[snapshot.node_state(process.info.node_id)] for process in processes]),
         role,
         sum(process.led_partitions for process in processes),
         sum(process.replicas for process in processes),
@@ -156,6 +165,9 @@ def as_json(snapshot: ClusterSnapshot) -> dict[str, object]:
         "health": state.level.value,
         "reasons": list(state.reasons),
         "silent": {str(node): why for node, why in snapshot.silent.items()},
+        "node_states": {
+            str(node.info.node_id): snapshot.node_state(node.info.node_id).value for node in snapshot.cluster.nodes
+        },
         "lost_links": [] if snapshot.survey is None else [list(pair) for pair in snapshot.survey.lost],
         **asdict(snapshot.cluster),
         "open_nodes": sorted(node for node, view in snapshot.node_views.items() if view.open),
@@ -191,21 +203,6 @@ def _host_state(states: Sequence[str]) -> str:
     if len(counts) > 1:
         return ", ".join(f"{processes} {state}" for state, processes in counts.items())
     return states[0] if len(states) == 1 else f"{states[0]} ({len(states)} processes)"
-
-
-def _node_state(snapshot: ClusterSnapshot, node: ClusterNodeDescription) -> str:
-    if node.info.node_id in snapshot.silent:
-        return _format_absent_state(snapshot, node.info.node_id)
-    if node.leaving:
-        return "[yellow]drained[/]"
-    return "[yellow]fenced[/]" if node.info.fenced else "[green]up[/]"
-
-
-def _format_absent_state(snapshot: ClusterSnapshot, node: int) -> str:
-    """Return the state of a node that does not respond, or that does not belong to the cluster."""
-    if node in snapshot.unreachable_nodes:
-        return "[red]no answer[/]"
-    return "[yellow]running, no answer[/]" if node in snapshot.silent else "[yellow]not a member[/]"
 
 
 def _format_disk_level(level: str) -> str:

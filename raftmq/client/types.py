@@ -22,6 +22,7 @@ from raftmq.client.times import Duration, Time
 from raftmq.health.types import ClusterDescription as ClusterDescription
 from raftmq.health.types import ClusterNodeDescription as ClusterNodeDescription
 from raftmq.health.types import ClusterVersion as ClusterVersion
+from raftmq.health.types import DamageReport as DamageReport
 from raftmq.health.types import NodeDescription as NodeDescription
 from raftmq.health.types import NodeLink as NodeLink
 from raftmq.health.types import NodeShare as NodeShare

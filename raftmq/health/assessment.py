@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
-from enum import Enum
+from enum import Enum, StrEnum
 from statistics import median_low
 
 from raftmq.common.durations import describe_duration
@@ -14,6 +14,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.releases import describe_outdated_nodes, is_outdated
 from raftmq.health import saturation
 from raftmq.health.merge_reports import Survey
+from raftmq.health.problems import Problem, unready_problem
 from raftmq.health.tls_migration import commands, missing_acl_rules, steps_before_acls, with_commands
 from raftmq.health.types import (
     ClusterDescription,
@@ -36,6 +37,18 @@ class Level(Enum):
     HEALTHY = "healthy"
     DEGRADED = "degraded"
     UNAVAILABLE = "unavailable"
+
+
+class NodeState(StrEnum):
+    """The values of ``NodeOverview.state`` in the API, which documents them."""
+
+    UP = "up"
+    DOWN = "away"
+    UNREACHABLE = "unheard"
+    FENCED = "fenced"
+    DRAINING = "draining"
+    DRAINED = "drained"
+    NOT_A_MEMBER = "outside"
 
 
 SILENT_CAUSES = (
@@ -66,10 +79,11 @@ class Health:
 
 @frozen
 class HealthFinding:
-    """One health problem, and the node or topic that it concerns."""
+    """One health problem, and the nodes or the topic that it concerns."""
 
+    kind: Problem
     text: str
-    node: int = 0
+    nodes: tuple[int, ...] = ()
     topic: str = ""
     is_urgent: bool = False
 
@@ -134,6 +148,18 @@ class ClusterSnapshot:
         for node in sorted(self.cluster.nodes, key=lambda node: node.info.node_id):
             hosts.setdefault(node.info.parent_node_id or node.info.node_id, []).append(node)
         return hosts
+
+    def member(self, number: int) -> ClusterNodeDescription | None:
+        return next((node for node in self.cluster.nodes if node.info.node_id == number), None)
+
+    def node_state(self, number: int) -> NodeState:
+        if number in self.silent:
+            return NodeState.DOWN if number in self.unreachable_nodes else NodeState.UNREACHABLE
+        if (node := self.member(number)) is None:
+            return NodeState.NOT_A_MEMBER
+        if node.leaving:
+            return NodeState.DRAINED if node.is_drained else NodeState.DRAINING
+        return NodeState.FENCED if node.info.fenced else NodeState.UP
 
     def format_hosts(self, nodes: Sequence[int]) -> str:
         """Format node ids for a message, such as "nodes 1, 2". If all processes of a host are included, list the host
@@ -218,7 +244,7 @@ def unready_reasons(node: ClusterNodeDescription, process: ServerDescription) ->
 def health(snapshot: ClusterSnapshot) -> Health:
     cluster = snapshot.cluster
     partitions = snapshot.partitions
-    fatal = list(_fatal_problems(snapshot))
+    fatal = [finding.text for finding in _fatal_findings(snapshot)]
     lesser = [finding.text for finding in _nonfatal_findings(snapshot)]
     if fatal:
         return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
@@ -235,16 +261,17 @@ def health(snapshot: ClusterSnapshot) -> Health:
 
 def findings(snapshot: ClusterSnapshot) -> list[HealthFinding]:
     """Return the reasons why ``health`` considers the cluster unhealthy, if any."""
-    return [*(HealthFinding(text, is_urgent=True) for text in _fatal_problems(snapshot)), *_nonfatal_findings(snapshot)]
+    return [*_fatal_findings(snapshot), *_nonfatal_findings(snapshot)]
 
 
-def _fatal_problems(snapshot: ClusterSnapshot) -> Iterator[str]:
+def _fatal_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     if snapshot.cluster.controller is None:
-        yield _describe_leaderless_controller(snapshot)
+        yield HealthFinding(*_describe_leaderless_controller(snapshot), is_urgent=True)
     partitions = snapshot.partitions
     leaderless = [(topic, described) for topic, described in partitions if described.leader is None]
     if leaderless:
-        yield f"{count(len(leaderless), 'partition')} without a leader: {format_partition_list(leaderless)}"
+        text = f"{count(len(leaderless), 'partition')} without a leader: {format_partition_list(leaderless)}"
+        yield HealthFinding(Problem.NO_QUORUM, text, is_urgent=True)
     starved = [
         (topic, described)
         for topic, described in partitions
@@ -252,17 +279,18 @@ def _fatal_problems(snapshot: ClusterSnapshot) -> Iterator[str]:
     ]
     if starved:
         few = "with too few in-sync replicas to accept writes"
-        yield f"{count(len(starved), 'partition')} {few}: {format_partition_list(starved)}"
+        text = f"{count(len(starved), 'partition')} {few}: {format_partition_list(starved)}"
+        yield HealthFinding(Problem.UNDER_REPLICATED, text, is_urgent=True)
 
 
-def _describe_leaderless_controller(snapshot: ClusterSnapshot) -> str:
+def _describe_leaderless_controller(snapshot: ClusterSnapshot) -> tuple[Problem, str]:
     """Return the health message for a controller without a leader: either the quorum is lost, or an election is
     running.
     """
     voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
     down = [node for node in voters if node in snapshot.down]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
-        return (
+        return Problem.NO_QUORUM, (
             f"no quorum: {format_node_list(down)} of the {len(voters)} that elect the controller "
             f"({format_numbers(voters, ', ')}) {'is' if len(down) == 1 else 'are'} down, and nothing can be changed "
             f"until enough of them are back. If their disks are lost permanently, 'raftmq cluster recover' shows how "
@@ -270,19 +298,21 @@ def _describe_leaderless_controller(snapshot: ClusterSnapshot) -> str:
         )
     away = [node for node in voters if node in snapshot.unreachable_nodes]
     if voters and 2 * (len(voters) - len(away)) <= len(voters):
-        return f"no quorum: {format_node_list(away)} of the {len(voters)} that elect the controller cannot be heard"
+        unheard = f"{format_node_list(away)} of the {len(voters)} that elect the controller cannot be heard"
+        return Problem.NETWORK, f"no quorum: {unheard}"
     empty = [node for node in voters if node not in down and _has_no_metadata(snapshot, node)]
     has_metadata = any(r.last_index for held in snapshot.replicas.values() for r in held or () if not r.group_id)
     if empty and has_metadata and 2 * (len(voters) - len(down) - len(empty)) <= len(voters):
-        return (
+        return Problem.NO_QUORUM, (
             f"no quorum: {format_node_list(sorted(down + empty))} of the {len(voters)} that elect the controller "
             f"({format_numbers(voters, ', ')}) cannot vote, being down or having an empty disk. Start them with the "
             f"disks that they had. If those are lost permanently, 'raftmq cluster recover' shows how to continue "
             f"without them"
         )
     if snapshot.unrelayed_broken_links(voters):
-        return "the controller has no leader, and links between its voters are broken: check the network and its MTU"
-    return "the controller has no leader: an election is in progress"
+        broken = "links between its voters are broken: check the network and its MTU"
+        return Problem.NETWORK, f"the controller has no leader, and {broken}"
+    return Problem.ELECTION, "the controller has no leader: an election is in progress"
 
 
 def _has_no_metadata(snapshot: ClusterSnapshot, node: int) -> bool:
@@ -296,32 +326,40 @@ def _nonfatal_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     members = {node.info.node_id for node in cluster.nodes}
     outside = [node for node in away if node not in members and cluster.controller is not None]
     foreign = [node for node in snapshot.foreign_nodes if node not in outside]
-    if lost := [node for node in snapshot.down if node not in outside + foreign]:
-        yield HealthFinding(f"{snapshot.format_hosts(lost)} down", lost[0], is_urgent=True)
-    yield from (HealthFinding(f"node {node} {NOT_IN_CLUSTER}", node, is_urgent=True) for node in foreign)
-    if hanging := [node for node in snapshot.hanging_nodes if node not in outside]:
-        yield HealthFinding(f"{snapshot.format_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
+    drained = [node.info.node_id for node in cluster.nodes if node.is_drained and node.info.node_id in away]
+    if lost := tuple(node for node in snapshot.down if node not in outside + foreign + drained):
+        yield HealthFinding(Problem.NODE_DOWN, f"{snapshot.format_hosts(lost)} down", lost, is_urgent=True)
+    for node in foreign:
+        if node not in drained:
+            yield HealthFinding(Problem.FOREIGN_DISK, f"node {node} {NOT_IN_CLUSTER}", (node,), is_urgent=True)
+    if hanging := tuple(node for node in snapshot.hanging_nodes if node not in outside + drained):
+        text = f"{snapshot.format_hosts(hanging)} silent: {SILENT_CAUSES}"
+        yield HealthFinding(Problem.NETWORK, text, hanging, is_urgent=True)
+    for node in drained:
+        text = f"node {node} is down and drained: remove it with 'raftmq cluster remove-node {node}'"
+        yield HealthFinding(Problem.DRAINED_NODE_DOWN, text, (node,))
     for node in outside:
         advice = f"once it is running, add it with 'raftmq cluster add-node {node} --peer HOST:PEER_PORT'"
-        yield HealthFinding(f"node {node} is not a member yet: {advice}", node)
-    yield from (HealthFinding(text, is_urgent=True) for text in _link_findings(snapshot))
+        yield HealthFinding(Problem.NOT_A_MEMBER, f"node {node} is not a member yet: {advice}", (node,))
+    yield from (HealthFinding(kind, text, is_urgent=True) for kind, text in _link_findings(snapshot))
     for node, why in snapshot.silent.items():
         if node not in away:
-            yield HealthFinding(
-                f"node {node} is running but does not respond" + (f": {why}" if why else ""), node, is_urgent=True
-            )
+            text = f"node {node} is running but does not respond" + (f": {why}" if why else "")
+            yield HealthFinding(Problem.NETWORK, text, (node,), is_urgent=True)
     yield from _unready_node_findings(snapshot)
     yield from _expiring_certificates(snapshot)
     yield from _throttle_findings(snapshot)
     short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
     if short:
         text = f"low disk space on node {format_numbers(short, ', ')}: it rejects writes"
-        yield HealthFinding(text, short[0], is_urgent=True)
+        yield HealthFinding(Problem.DISK_FULL, text, tuple(short), is_urgent=True)
     for node, view in sorted(snapshot.node_views.items()):
         if view.slow_sync_ms:
-            yield HealthFinding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
+            text = f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s"
+            yield HealthFinding(Problem.DISK_SLOW, text, (node,))
     damage = {text: node for node, view in sorted(snapshot.node_views.items(), reverse=True) for text in view.damage}
-    yield from (HealthFinding(text, node, is_urgent=True) for text, node in sorted(damage.items()))
+    for text, node in sorted(damage.items()):
+        yield HealthFinding(Problem.DAMAGED_DATA, text, (node,), is_urgent=True)
     yield from _clock_skew_findings(snapshot)
     yield from _probation_findings(snapshot)
     behind = [
@@ -332,25 +370,28 @@ def _nonfatal_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     if behind:
         on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
         out = f"with a replica out of sync on {snapshot.format_hosts(on)}"
-        yield HealthFinding(f"{count(len(behind), 'partition')} {out}: {format_partition_list(behind)}")
+        text = f"{count(len(behind), 'partition')} {out}: {format_partition_list(behind)}"
+        yield HealthFinding(Problem.UNDER_REPLICATED, text)
     suspect = sorted(
         {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
         | {node for node, view in snapshot.node_views.items() if view.suspect}
     )
     if suspect:
-        yield HealthFinding(f"suspect (may have lost synced data): node {format_numbers(suspect, ', ')}", suspect[0])
+        text = f"suspect (may have lost synced data): node {format_numbers(suspect, ', ')}"
+        yield HealthFinding(Problem.SUSPECT_DISK, text, tuple(suspect))
     for node, view in sorted(snapshot.node_views.items()):
         if view.saturation is not None:
-            yield HealthFinding(f"node {node} is saturated: {saturation.format_summary(view.saturation)}", node)
+            text = f"node {node} is saturated: {saturation.format_summary(view.saturation)}"
+            yield HealthFinding(Problem.SATURATED, text, (node,))
 
 
-def _link_findings(snapshot: ClusterSnapshot) -> Iterator[str]:
+def _link_findings(snapshot: ClusterSnapshot) -> Iterator[tuple[Problem, str]]:
     """Yield a health message for each network failure between running nodes, starting with the worst affected node."""
     # Members do not connect to a node that waits to be added. Without a controller, the members may be outdated.
     members = {node.info.node_id for node in snapshot.cluster.nodes}
     lost = {pair for pair in snapshot.lost if snapshot.cluster.controller is None or members.issuperset(pair)}
     if lost and (outdated := snapshot.outdated_nodes):
-        yield describe_outdated_nodes(outdated)
+        yield Problem.OUTDATED_NODES, describe_outdated_nodes(outdated)
         lost = {(source, target) for source, target in lost if (source in outdated) == (target in outdated)}
     look = "although all of them are running: check the network between them"
     while lost:
@@ -359,12 +400,14 @@ def _link_findings(snapshot: ClusterSnapshot) -> Iterator[str]:
         mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
         relays = snapshot.describe_relays([link for other in mutual for link in ((node, other), (other, node))])
         if len(mutual) == 1:
-            yield f"{format_node_list(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}{relays}"
+            both = format_node_list(sorted([node, *mutual]), " and ")
+            yield Problem.NETWORK, f"{both} cannot reach each other, {look}{relays}"
         elif mutual:
-            yield f"node {node} and {format_node_list(mutual)} cannot reach each other, {look}{relays}"
+            yield Problem.NETWORK, f"node {node} and {format_node_list(mutual)} cannot reach each other, {look}{relays}"
         for source, target in sorted(lost):
             if node in (source, target) and (target, source) not in lost:
-                yield f"node {source} cannot reach node {target}, {look}{snapshot.describe_relays([(source, target)])}"
+                relays = snapshot.describe_relays([(source, target)])
+                yield Problem.NETWORK, f"node {source} cannot reach node {target}, {look}{relays}"
         lost = {pair for pair in lost if node not in pair}
 
 
@@ -372,9 +415,10 @@ def _probation_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
     nodes = {node for view in snapshot.node_views.values() for node in view.probation_node_ids}
     for node in sorted(nodes.difference(snapshot.down)):
         yield HealthFinding(
+            Problem.PROBATION,
             f"node {node} keeps falling behind: until it is steady, it is an in-sync replica only where it is needed. "
             "Check its network, its disk and the other programs on its host",
-            node,
+            (node,),
         )
 
 
@@ -390,16 +434,15 @@ def _expiring_certificates(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]
     """
     for node, view in _one_view_per_host(snapshot):
         for problem in view.certificate_problems:
-            yield HealthFinding(
-                f"node {node} cannot use its certificate files, and would fail to restart: {problem}", node
-            )
+            text = f"node {node} cannot use its certificate files, and would fail to restart: {problem}"
+            yield HealthFinding(Problem.CERTIFICATE, text, (node,))
         if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
         when = f"expires in {describe_duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
         text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew' or 'helm upgrade'"
-        yield HealthFinding(text, node, is_urgent=left < timedelta(days=1))
+        yield HealthFinding(Problem.CERTIFICATE, text, (node,), is_urgent=left < timedelta(days=1))
 
 
 def _clock_skew_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
@@ -410,9 +453,10 @@ def _clock_skew_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
             way = "ahead" if time_ms > middle else "behind"
             yield HealthFinding(
+                Problem.CLOCK_SKEW,
                 f"the clock of node {node} is {describe_duration(abs(time_ms - middle))} {way} of the others': check "
                 f"time synchronization on its host",
-                node,
+                (node,),
             )
 
 
@@ -426,12 +470,14 @@ def _unready_node_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]
         if node not in node_infos:
             ignored += ("clients:",)  # It takes itself for cut off, because only members get heartbeats.
         reasons = [why for why in unready if not why.startswith(ignored)]
-        yield from (HealthFinding(f"node {node}: {why}", node) for why in reasons)
+        yield from (HealthFinding(unready_problem(why), f"node {node}: {why}", (node,)) for why in reasons)
         if node not in node_infos and not reasons:
-            yield HealthFinding(f"node {node} is running, but has not registered with the controller yet", node)
+            text = f"node {node} is running, but has not registered with the controller yet"
+            yield HealthFinding(Problem.NOT_A_MEMBER, text, (node,))
     for node, info in node_infos.items():
         if info.fenced and node not in snapshot.silent and node not in cut:
-            yield HealthFinding(f"node {node} fenced: the controller has not received its heartbeats", node)
+            text = f"node {node} fenced: the controller has not received its heartbeats"
+            yield HealthFinding(Problem.FENCED, text, (node,))
 
 
 def _throttle_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
@@ -439,7 +485,7 @@ def _throttle_findings(snapshot: ClusterSnapshot) -> Iterator[HealthFinding]:
         for throttle in view.restraints:
             whose = f"producers of {throttle.topic}" if throttle.topic else "producers"
             text = f"{whose} {'are' if throttle.refuses else 'may soon be'} throttled: {throttle.cause}"
-            yield HealthFinding(text, topic=throttle.topic, is_urgent=throttle.refuses)
+            yield HealthFinding(Problem.THROTTLED, text, topic=throttle.topic, is_urgent=throttle.refuses)
 
 
 def warnings(snapshot: ClusterSnapshot) -> list[str]:

@@ -77,6 +77,13 @@ class ClusterNodeDescription:
     """The newest cluster version that the node supports."""
     software_version: str = ""
     """The raftmq version that the node itself reports, or "" if it was not queried."""
+    drain_operation_id: int = 0
+    """The operation that is draining the node, or 0 if none is running."""
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the node's drain has finished, so that it can be removed."""
+        return self.leaving and not self.replicas and not self.drain_operation_id
 
 
 @frozen
@@ -252,6 +259,15 @@ class MissingRule:
 
 
 @frozen
+class DamageReport:
+    """Damage that a node could not repair. `topic` is empty if it is not in a partition."""
+
+    text: str
+    topic: str = ""
+    partition: int = 0
+
+
+@frozen
 class NodeView:
     """A node's report on its own local state, which other nodes cannot provide."""
 
@@ -296,6 +312,8 @@ class NodeView:
     """Why the node could not start with its certificate files as they are now."""
     probation_node_ids: tuple[int, ...] = ()
     """The nodes that keep falling behind this one, which leaves them out of the in-sync replicas for now."""
+    damage_reports: tuple[DamageReport, ...] = ()
+    """The same problems as `damage`, each with the partition that it concerns."""
 
 
 @frozen

@@ -19,6 +19,7 @@ from raftmq.common.auth.acl_rules import rule_to_proto
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Tick
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
+from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage, NodeRecord
 from raftmq.core.raft.types import Role
 from raftmq.errors import InvalidArgument, UnknownNode
@@ -37,6 +38,7 @@ from raftmq.node.broker.security.quotas import Quotas
 from raftmq.node.io_interfaces import DiskSpaceLevel, StorageError, Store
 from raftmq.node.partition.leader.backpressure import Backpressure, OverflowEvent
 from raftmq.node.partition.leader.queue_full import QUEUE_GROUP, NamedGroup
+from raftmq.node.replica.repair.alerts import DamageAlert
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
@@ -61,8 +63,8 @@ class NodeHealth:
     """Returns the peers that keep falling behind this node."""
     slow_sync_ms: Callable[[], int] = lambda: 0
     """Returns how long a sync takes while the disk is slow, and 0 otherwise."""
-    damage: Callable[[], Sequence[str]] = tuple
-    """Returns the damage that the node could not repair, one sentence each."""
+    damage: Callable[[], Sequence[DamageAlert]] = tuple
+    """Returns the damage that the node could not repair."""
     saturation: Callable[[], cluster_pb2.Saturation | None] = lambda: None
     """Returns who takes most of the node while it is saturated. It names clients, so it may only be shown to callers
     who may list connections.
@@ -269,6 +271,7 @@ class ClusterService:
         watch = security.tls.certificate_watch
         gone = removed_nodes(controller.image)
         expires_s = security.tls.expires_s()
+        damage = health.damage()
         return cluster_pb2.NodeView(
             software_version=__version__,
             links=[
@@ -294,7 +297,11 @@ class ClusterService:
             nameless_clients=() if acl_dry_run is None else acl_dry_run.anonymous_hosts(),
             slow_sync_ms=health.slow_sync_ms(),
             time_ms=self._view.local_partitions.wall_ms(),
-            damage=health.damage(),
+            damage=[alert.text for alert in damage],
+            damage_reports=[
+                cluster_pb2.DamageReport(text=alert.text, topic=alert.topic, partition=alert.partition)
+                for alert in damage
+            ],
             saturation=health.saturation(),
             client_certificates={user: Timestamp(seconds=until_s) for user, until_s in watch.clients().items()},
             certificate_problems=watch.problems(),
@@ -351,6 +358,9 @@ class ClusterService:
             leaving=node.leaving,
             max_cluster_version=node.max_cluster_version,
         )
+        for operation in self._view.image.running_operations() if node.leaving else ():
+            if operation.kind is OperationKind.DRAIN_NODE and operation.node == node.id.node:
+                described.drain_operation_id = operation.id
         silence_ms = self._view.controller.node_silence_ms(node.id.node)
         if silence_ms < SILENCE_MAX_MS:
             described.disk_level = _DISK_LEVELS[self._view.replicas.disk_level_of(node.id.node)]

@@ -7,6 +7,7 @@
     the partition's log ──> record_trace ───────┘
 
 ``record_search`` and ``dead_letters`` implement their own methods, for topic records and queue messages.
+``runbooks`` has the manual's page for each kind of problem.
 ``queue_history`` keeps each queue's depth and rates. ``connections`` lists and closes the connections of all protocols,
 and ``plans`` previews a change and then has the broker apply it.
 

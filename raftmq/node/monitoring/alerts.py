@@ -8,10 +8,11 @@ from typing import Any
 from raftmq.common.auth.acl_rules import is_internal_topic_name
 from raftmq.common.durations import describe_duration
 from raftmq.health.assessment import ClusterSnapshot, count, findings
+from raftmq.health.problems import Problem
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.monitoring.group_diagnostics import format_dead_letter_sources
-from raftmq.node.monitoring.runbooks import page_for
-from raftmq.node.monitoring.stuck_queues import cause_of
+from raftmq.node.monitoring.runbooks import PAGES
+from raftmq.node.monitoring.stuck_queues import cause_of, has_dead_letters
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 
@@ -32,8 +33,7 @@ def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
 
 def with_runbook(concern: Concern) -> Concern:
     """Append the manual's page for an alert to its detail, and return the alert."""
-    page = page_for(f"{concern.title}: {concern.detail}", concern.WhichOneof("subject"))
-    sentences = (concern.detail.removesuffix("."), f"See {page} in the manual.")
+    sentences = (concern.detail.removesuffix("."), f"See {PAGES[Problem(concern.kind)]} in the manual.")
     concern.detail = ". ".join(filter(None, sentences))
     return concern
 
@@ -42,13 +42,18 @@ def node_alerts(snapshot: ClusterSnapshot) -> Iterator[Concern]:
     """Yield the problems that ``raftmq cluster status`` reports for the controller and the nodes."""
     for finding in findings(snapshot):
         title, detail = _split_title_and_detail(finding.text)
-        concern = Concern(urgency=URGENCY_NOW if finding.is_urgent else URGENCY_SOON, title=title, detail=detail)
+        if finding.kind is Problem.NODE_DOWN:
+            detail = (
+                "No other node can reach it. Its partitions have one replica fewer."
+                if len(finding.nodes) == 1
+                else "No other node can reach them. Their partitions have fewer replicas."
+            )
+        urgency = URGENCY_NOW if finding.is_urgent else URGENCY_SOON
+        concern = Concern(kind=finding.kind, urgency=urgency, title=title, detail=detail)
         if finding.topic:
             concern.topic = finding.topic
-        elif finding.node:
-            concern.node_id = finding.node
-        if finding.node in snapshot.unreachable_nodes and not detail:
-            concern.detail = "No other node can reach it. Its partitions have one replica fewer."
+        elif finding.nodes:
+            concern.node_id = finding.nodes[0]
         yield concern
 
 
@@ -74,12 +79,14 @@ def partition_alerts(
     """Yield alerts for partitions that have no leader or too few in-sync replicas. `short` has each node's report on
     the partitions that it leads and that lack in-sync replicas.
     """
+    unwritable = [part.unwritable for part in short]
+    behind = [part.under_replicated for part in short]
     kinds = (
-        ([leaderless], URGENCY_NOW, "without a leader", "reads and writes fail"),
-        ([part.unwritable for part in short], URGENCY_NOW, "with too few in-sync replicas", "writes are rejected"),
-        ([part.under_replicated for part in short], URGENCY_SOON, "under-replicated", "a replica is out of sync"),
+        ([leaderless], Problem.NO_QUORUM, URGENCY_NOW, "without a leader", "reads and writes fail"),
+        (unwritable, Problem.UNDER_REPLICATED, URGENCY_NOW, "with too few in-sync replicas", "writes are rejected"),
+        (behind, Problem.UNDER_REPLICATED, URGENCY_SOON, "under-replicated", "a replica is out of sync"),
     )
-    for parts, urgency, what, means in kinds:
+    for parts, kind, urgency, what, means in kinds:
         if total := sum(part.count for part in parts):
             examples = sorted(
                 (example for part in parts for example in part.examples),
@@ -88,7 +95,8 @@ def partition_alerts(
             named = ", ".join(f"{example.topic}/{example.partition}" for example in examples)
             more = f" and {total - len(examples):,} more" * (total > len(examples))
             title = f"{_format_partition_count(total, sum(part.internal for part in parts))} {what}"
-            yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
+            detail = f"{named}{more}: {means}."
+            yield Concern(kind=kind, urgency=urgency, title=title, detail=detail, partition=examples[0])
 
 
 def _format_partition_count(total: int, internal: int) -> str:
@@ -123,6 +131,7 @@ def consumer_group_alerts(groups: Iterable[monitoring_pb2.GroupActivity]) -> Ite
                 what = f"is {describe_duration(lag_ms)} behind"
                 why = "It consumes too slowly"
         yield Concern(
+            kind=Problem.CONSUMER_LAG,
             urgency=urgency,
             title=f"Group {group.group} {what}",
             detail=f"{why}. {waiting}",
@@ -138,6 +147,7 @@ def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Con
         ready = f"{count(queue.ready + queue.unseen, 'message')} ready"
         if queue.paused:
             yield Concern(
+                kind=Problem.STUCK_QUEUE,
                 urgency=URGENCY_SOON,
                 title=f"Queue {name} is paused",
                 detail=f"No messages are delivered: {ready}.",
@@ -146,6 +156,7 @@ def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Con
             )
         elif queue.open_breakers:
             yield Concern(
+                kind=Problem.STUCK_QUEUE,
                 urgency=URGENCY_NOW,
                 title=f"The circuit breaker of {name} is open",
                 detail=f"Too many consecutive failures in {count(queue.open_breakers, 'partition')}: {ready}.",
@@ -159,15 +170,17 @@ def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Con
                     f" The queue receives the dead letters of {format_dead_letter_sources(queue.dead_letter_sources)}."
                 )
             yield Concern(
+                kind=Problem.STUCK_QUEUE,
                 urgency=URGENCY_NOW if cause.is_urgent else URGENCY_SOON,
                 title=f"{'Transient queue' if queue.is_transient else 'Queue'} {name} {cause.title}",
                 detail=detail,
                 lasting=queue.state_for,
                 **about,
             )
-        if queue.parked > queue.forwarding:
+        if has_dead_letters(queue):
             growth = f"{queue.parked_lately:,} new" if queue.parked_lately else "None new"
             yield Concern(
+                kind=Problem.DEAD_LETTERS,
                 urgency=URGENCY_NOW if queue.parked_lately else URGENCY_SOON,
                 title=f"{count(queue.parked, 'dead letter')} in {name}",
                 detail=f"{growth} in the last ten minutes.",
@@ -180,6 +193,7 @@ def transaction_alerts(transactions: Iterable[transactions_pb2.TransactionListin
     for transaction in transactions:
         if (open_ms := transaction.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(
+                kind=Problem.HANGING_TRANSACTION,
                 urgency=URGENCY_NOW,
                 title=f"Transaction {transaction.id} is hanging",
                 lasting=duration_from_ms(open_ms),

@@ -7,6 +7,7 @@ acknowledges or skips a committed message, because operators may run it without 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from shlex import quote
 from typing import Literal
@@ -26,6 +27,7 @@ from raftmq.health.assessment import (
     format_node_list,
     health,
 )
+from raftmq.health.problems import Problem, unready_problem
 from raftmq.health.types import (
     ClusterNodeDescription,
     OperationDescription,
@@ -33,7 +35,7 @@ from raftmq.health.types import (
     Saturation,
     TopicDescription,
 )
-from raftmq.node.monitoring.runbooks import page_for
+from raftmq.node.monitoring.runbooks import PAGES
 
 Subject = Literal["cluster"] | int | tuple[str, int]
 """The whole cluster, a node's id, or a topic and a partition."""
@@ -48,6 +50,18 @@ class Explanation:
     evidence: list[str] = field(default_factory=list)
     steps: list[tuple[str, str]] = field(default_factory=list)
     """Pairs of advice and a command. The command is empty if there is none."""
+    kind: Problem | None = None
+
+    def __post_init__(self) -> None:
+        assert (self.kind is None) == (self.level is Level.HEALTHY), "every problem has a kind"
+
+
+def degraded(kind: Problem, cause: str, evidence: Iterable[str], steps: Iterable[tuple[str, str]] = ()) -> Explanation:
+    return Explanation(Level.DEGRADED, cause, list(evidence), list(steps), kind)
+
+
+def unavailable(kind: Problem, cause: str, evidence: Iterable[str], steps: Iterable[tuple[str, str]]) -> Explanation:
+    return Explanation(Level.UNAVAILABLE, cause, list(evidence), list(steps), kind)
 
 
 def warn_of_partial_view(explanation: Explanation, node: int) -> None:
@@ -58,10 +72,10 @@ def warn_of_partial_view(explanation: Explanation, node: int) -> None:
     explanation.steps.insert(0, ("first ask every node whether it is running", "raftmq cluster status"))
 
 
-def link_runbook(explanation: Explanation, subject: str | None = None) -> None:
+def link_runbook(explanation: Explanation) -> None:
     """Add a last step that names the manual's page for the problem, if there is a problem."""
-    if explanation.level is not Level.HEALTHY:
-        explanation.steps.append((f"see {page_for(explanation.cause, subject)} in the manual", ""))
+    if explanation.kind is not None:
+        explanation.steps.append((f"see {PAGES[explanation.kind]} in the manual", ""))
 
 
 def explain_subject(snapshot: ClusterSnapshot, subject: Subject) -> Explanation | None:
@@ -85,7 +99,7 @@ def explain_cluster(snapshot: ClusterSnapshot) -> Explanation:
     state = health(snapshot)
     if state.level is Level.HEALTHY:
         return Explanation(state.level, f"the cluster is healthy: {'; '.join(state.reasons)}")
-    explanation = Explanation(state.level, state.reasons[0], list(state.reasons[1:]))
+    explanation = Explanation(state.level, state.reasons[0], list(state.reasons[1:]), kind=findings(snapshot)[0].kind)
     for node in sorted({*snapshot.silent, *(pair[0] for pair in snapshot.lost)}):
         explanation.steps.append((f"diagnose node {node}", f"raftmq explain node {node}"))
     cannot_be_written = (
@@ -127,17 +141,17 @@ def explain_partition(
         if 2 * (len(replicas) - len(down)) <= len(replicas):
             cause = f"the partition has no leader, because most of its replicas are down: {format_node_list(down)}"
             lost = "if their disks are permanently lost, preview what a recovery without them would lose"
-            return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
+            return unavailable(Problem.NO_QUORUM, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
             cause = (
                 f"the partition has no leader, because most of its replicas do not respond: {format_node_list(silent)}"
             )
-            return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, *to_start])
+            return unavailable(Problem.NETWORK, cause, evidence, [_CHECK_NETWORK, *to_start])
         if broken:
             cause = "the partition has no leader, and links between its replicas are broken"
-            return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, ("check again", again)])
+            return unavailable(Problem.NETWORK, cause, evidence, [_CHECK_NETWORK, ("check again", again)])
         soon = [("check again in a few seconds", again)]
-        return Explanation(Level.UNAVAILABLE, "the partition has no leader: an election is in progress", evidence, soon)
+        return unavailable(Problem.ELECTION, "the partition has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} is the leader, in term {partition.leader_epoch}")
     if broken:
         to_start.insert(0, _CHECK_NETWORK)
@@ -147,16 +161,16 @@ def explain_partition(
             f"and the topic requires {topic.min_in_sync_replicas}"
         )
         wait = ("running nodes catch up automatically, so check again in a few seconds", again)
-        return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, wait])
+        return unavailable(Problem.UNDER_REPLICATED, cause, evidence, [*to_start, wait])
     for view in snapshot.node_views.values():
         for throttle in view.restraints:
             if throttle.topic == topic.name and partition.partition in throttle.partitions and throttle.refuses:
                 if throttle.group and not sees(Resource.GROUP, throttle.group):
                     cause = "the partition's producers are throttled, because a group that you may not see is behind"
-                    return Explanation(Level.DEGRADED, cause, evidence)
+                    return degraded(Problem.THROTTLED, cause, evidence)
                 look = [("show the group's lag", f"raftmq group describe {quote(throttle.group)}")]
                 cause = f"the partition's producers are throttled: {throttle.cause}"
-                return Explanation(Level.DEGRADED, cause, evidence, look if throttle.group else [])
+                return degraded(Problem.THROTTLED, cause, evidence, look if throttle.group else [])
     disks = {node.info.node_id: node.disk for node in snapshot.cluster.nodes}
     if disks.get(partition.leader) in ("low", "full"):
         cause = f"the partition rejects writes: the disk of its leader, node {partition.leader}, is nearly full"
@@ -167,13 +181,16 @@ def explain_partition(
                 f"raftmq cluster transfer-leader {topic.name} -p {partition.partition}",
             ),
         ]
-        return Explanation(Level.UNAVAILABLE, cause, evidence, steps)
-    name = f" of {topic.name}/{partition.partition} "
-    if damage := sorted({text for view in snapshot.node_views.values() for text in view.damage if name in text}):
-        return Explanation(Level.DEGRADED, damage[0], [*damage[1:], *evidence])
+        return unavailable(Problem.DISK_FULL, cause, evidence, steps)
+    reports = (report for view in snapshot.node_views.values() for report in view.damage_reports)
+    place = topic.name, partition.partition
+    if damage := sorted({report.text for report in reports if (report.topic, report.partition) == place}):
+        return degraded(Problem.DAMAGED_DATA, damage[0], [*damage[1:], *evidence])
     if partition.in_sync and missing:
         cause = f"the partition is under-replicated: {format_node_list(missing)} not in sync"
-        return Explanation(Level.DEGRADED, cause, evidence, to_start or [("check again in a few seconds", again)])
+        return degraded(
+            Problem.UNDER_REPLICATED, cause, evidence, to_start or [("check again in a few seconds", again)]
+        )
     return Explanation(
         Level.HEALTHY,
         f"the partition is healthy: node {partition.leader} is the leader, and all replicas are in sync",
@@ -191,10 +208,47 @@ def _down_node_advice(node: int, *, is_down: bool) -> tuple[str, str]:
 
 def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
     """Diagnose a node. Return None if there is no such node."""
-    node = next((node for node in snapshot.cluster.nodes if node.info.node_id == number), None)
-    view = snapshot.node_views.get(number)
-    if node is None and view is None and number not in snapshot.silent:
+    node = snapshot.member(number)
+    if node is None and number not in snapshot.node_views and number not in snapshot.silent:
         return None
+    explanation = _explain_node_health(snapshot, number)
+    if node is None or not node.leaving:
+        return explanation
+    drain = _explain_drain(node)
+    if explanation.kind is None:
+        return drain
+    if node.is_drained and number in snapshot.unreachable_nodes:
+        return degraded(
+            Problem.DRAINED_NODE_DOWN, "the node is down and drained", explanation.evidence, drain.steps[:1]
+        )
+    explanation.evidence.insert(0, drain.cause)
+    explanation.steps = [step for step in explanation.steps if step[1] != _drain_command(number)] + drain.steps
+    return explanation
+
+
+def _drain_command(number: int) -> str:
+    return f"raftmq cluster drain {number}"
+
+
+def _explain_drain(node: ClusterNodeDescription) -> Explanation:
+    number = node.info.node_id
+    if node.is_drained:
+        steps = [
+            ("remove it from the cluster", f"raftmq cluster remove-node {number}"),
+            ("or return it to service", f"raftmq cluster add-node {number}"),
+        ]
+        return Explanation(Level.HEALTHY, "the node is drained, and gets no new replicas", _node_evidence(node), steps)
+    cause = f"the node is draining, with {count(node.replicas, 'replica')} left to move: do not remove it yet"
+    steps = [("show the progress of the drain", "raftmq cluster operations")]
+    if node.drain_operation_id:
+        steps.append(("or cancel the drain", f"raftmq cluster operations cancel {node.drain_operation_id}"))
+    return degraded(Problem.OPERATION_RUNNING, cause, _node_evidence(node), steps)
+
+
+def _explain_node_health(snapshot: ClusterSnapshot, number: int) -> Explanation:
+    """Diagnose a node, regardless of whether it is being drained."""
+    node = snapshot.member(number)
+    view = snapshot.node_views.get(number)
     evidence = [] if node is None else _node_evidence(node)
     if number in snapshot.silent:
         return _explain_silent_node(snapshot, number, evidence)
@@ -204,14 +258,14 @@ def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
         steps = [
             ("if it is a new node, add it to the cluster", f"raftmq cluster add-node {number} --peer HOST:PEER_PORT")
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.NOT_A_MEMBER, cause, evidence, steps)
     cut = sorted({other for pair in snapshot.lost for other in pair if number in pair} - {number})
     if cut and (outdated := snapshot.outdated_nodes):
-        return Explanation(Level.DEGRADED, describe_outdated_nodes(outdated), evidence)
+        return degraded(Problem.OUTDATED_NODES, describe_outdated_nodes(outdated), evidence)
     if cut:
         cause = f"the node and {format_node_list(cut)} are running but cannot reach each other"
         cause += snapshot.describe_relays([link for link in snapshot.lost if number in link])
-        return Explanation(Level.DEGRADED, cause, evidence, [_CHECK_NETWORK])
+        return degraded(Problem.NETWORK, cause, evidence, [_CHECK_NETWORK])
     if node.disk in ("low", "full"):
         cause = f"the node's disk is {'nearly ' * (node.disk == 'low')}full, so it rejects writes"
         steps = [
@@ -222,38 +276,32 @@ def explain_node(snapshot: ClusterSnapshot, number: int) -> Explanation | None:
                 "raftmq topic list",
             ),
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.DISK_FULL, cause, evidence, steps)
     if view is not None and view.slow_sync_ms:
         cause = f"the node's disk is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s, which delays all writes"
         steps = [
             ("check for other processes that use the disk, and for device errors in the system log", ""),
-            ("if it stays slow, move the node's replicas to other nodes", f"raftmq cluster drain {number}"),
+            ("if it stays slow, move the node's replicas to other nodes", _drain_command(number)),
         ]
-        return Explanation(Level.DEGRADED, cause, [*unready, *evidence], steps)
+        return degraded(Problem.DISK_SLOW, cause, [*unready, *evidence], steps)
     if unready:
-        return Explanation(Level.DEGRADED, f"the node is not ready: {unready[0]}", [*unready[1:], *evidence])
+        return degraded(unready_problem(unready[0]), f"the node is not ready: {unready[0]}", [*unready[1:], *evidence])
     if view is not None and view.suspect:
         cause = "some of the node's replicas may have lost synced data, and do not vote until they have caught up"
-        return Explanation(Level.DEGRADED, cause, evidence, [("wait for them to catch up automatically", "")])
+        return degraded(Problem.SUSPECT_DISK, cause, evidence, [("wait for them to catch up automatically", "")])
     if node.info.fenced:
         cause = "the node is fenced: it gets no new leaderships until the controller receives its heartbeats"
-        return Explanation(Level.DEGRADED, cause, evidence, [("check its log and the load on its host", "")])
+        return degraded(Problem.FENCED, cause, evidence, [("check its log and the load on its host", "")])
     if view is not None and view.saturation is not None:
         return _explain_saturated_node(view.saturation, evidence)
     if any(number in other.probation_node_ids for other in snapshot.node_views.values()):
         cause = "the node keeps falling behind: until it is steady, it is an in-sync replica only where it is needed"
         steps = [("check its network, its disk and the other programs on its host", "")]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
-    reported = [finding.text for finding in findings(snapshot) if finding.node == number]
-    if problems := list(dict.fromkeys([*(view.damage if view else ()), *reported])):
-        return Explanation(Level.DEGRADED, problems[0], [*problems[1:], *evidence])
-    if node.leaving:
-        cause = "the node is drained, and gets no new replicas"
-        steps = [
-            ("remove it from the cluster", f"raftmq cluster remove-node {number}"),
-            ("or return it to service", f"raftmq cluster add-node {number}"),
-        ]
-        return Explanation(Level.HEALTHY, cause, evidence, steps)
+        return degraded(Problem.PROBATION, cause, evidence, steps)
+    damage = dict.fromkeys(view.damage if view else (), Problem.DAMAGED_DATA)
+    if problems := damage | {finding.text: finding.kind for finding in findings(snapshot) if number in finding.nodes}:
+        cause, *others = problems
+        return degraded(problems[cause], cause, [*others, *evidence])
     if not node.replicas and (snapshot.partitions or any(other.replicas for other in snapshot.cluster.nodes)):
         fill = [("rebalance the cluster to give it replicas", "raftmq cluster balance")]
         return Explanation(Level.HEALTHY, "the node is healthy, but has no replicas", evidence, fill)
@@ -278,7 +326,7 @@ def _explain_saturated_node(report: Saturation, evidence: list[str]) -> Explanat
     more = f"if the load is expected, {saturation.ADD_CAPACITY}, and spread the partitions over them"
     steps.append((more, "raftmq cluster balance"))
     cause = f"the node is saturated: {saturation.format_waits(report)}"
-    return Explanation(Level.DEGRADED, cause, [*map(saturation.format_usage, report.users), *evidence], steps)
+    return degraded(Problem.SATURATED, cause, [*map(saturation.format_usage, report.users), *evidence], steps)
 
 
 def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[str]) -> Explanation:
@@ -286,14 +334,14 @@ def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[
     evidence = [*([f"the last request failed: {why}"] if why else []), *evidence]
     if number not in snapshot.unreachable_nodes:
         cause = "the node is running and other nodes can reach it, but the node that you are connected to cannot"
-        return Explanation(Level.DEGRADED, cause, evidence, [("check the network between the two nodes", "")])
+        return degraded(Problem.NETWORK, cause, evidence, [("check the network between the two nodes", "")])
     if number in snapshot.foreign_nodes:
         cause = f"the node {NOT_IN_CLUSTER}"
         steps = [
             ("check that the right disk is mounted; its log and its /readyz give the reason", ""),
             ("if its disk is lost, rebuild its replicas from the other nodes", f"raftmq cluster repair-node {number}"),
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.FOREIGN_DISK, cause, evidence, steps)
     disk = next((node.disk for node in snapshot.cluster.nodes if node.info.node_id == number), "")
     if disk in ("low", "full"):
         evidence.insert(
@@ -307,7 +355,7 @@ def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[
             ("then restart it with the same data directory, for example with systemd", "systemctl start raftmq"),
             ("if it hangs again, check the system log for disk errors", ""),
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.NETWORK, cause, evidence, steps)
     steps = [
         ("restart it on its host, for example with systemd", "systemctl start raftmq"),
         (
@@ -319,9 +367,9 @@ def _explain_silent_node(snapshot: ClusterSnapshot, number: int, evidence: list[
             "if its disk is lost, start it with an empty one, and rebuild its replicas from the other nodes",
             f"raftmq cluster repair-node {number}",
         ),
-        ("if it is permanently lost, move its replicas to other nodes", f"raftmq cluster drain {number}"),
+        ("if it is permanently lost, move its replicas to other nodes", _drain_command(number)),
     ]
-    return Explanation(Level.DEGRADED, "the node is down or unreachable: no other node can reach it", evidence, steps)
+    return degraded(Problem.NODE_DOWN, "the node is down or unreachable: no other node can reach it", evidence, steps)
 
 
 # -- an operation ------------------------------------------------------------------------------------------------------
@@ -346,8 +394,8 @@ def explain_operation(operation: OperationDescription, now_ms: int) -> Explanati
         steps.append(
             ("or cancel it, which reverts the moves that can be reverted", f"raftmq cluster operations cancel {number}")
         )
-    return Explanation(
-        Level.DEGRADED,
+    return degraded(
+        Problem.OPERATION_RUNNING,
         f"the operation is {operation.state}: {operation.reason or 'replicas are moving'}",
         evidence,
         steps,

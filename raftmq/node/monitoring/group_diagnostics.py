@@ -10,7 +10,8 @@ from shlex import quote
 
 from raftmq.common.durations import describe_duration
 from raftmq.health.assessment import Level, count
-from raftmq.node.monitoring.diagnostics import Explanation
+from raftmq.health.problems import Problem
+from raftmq.node.monitoring.diagnostics import Explanation, degraded
 from raftmq.node.monitoring.hanging_transactions import BlockedPosition
 from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
@@ -44,7 +45,7 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
             ("start the application that consumes in this group, or delete the group if it is obsolete", ""),
             ("show its next record without committing it", _peek_record_command(behind[0])),
         ]
-        return Explanation(Level.DEGRADED, "the group has no members, and records are waiting", evidence, steps)
+        return degraded(Problem.CONSUMER_LAG, "the group has no members, and records are waiting", evidence, steps)
     silent = [
         member
         for member in members
@@ -57,11 +58,11 @@ def explain_group(group: groups_pb2.DescribeConsumerGroupResponse, now_ms: int) 
         cause = f"member {name} has sent no heartbeat for {heard}, so its partitions are idle"
         left_ms = member.session_timeout.ToMilliseconds() - member.last_heard.ToMilliseconds()
         steps = [(f"its partitions will be reassigned in {describe_duration(max(0, left_ms))} unless it returns", "")]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.CONSUMER_LAG, cause, evidence, steps)
     if any(member.revoking for member in members):
         cause = "the group is rebalancing: a partition moves once its previous owner has released it"
         late = "a member that does not release its partitions is removed after its rebalance timeout"
-        return Explanation(Level.DEGRADED, cause, evidence, [(late, f"raftmq group describe {quote(name)}")])
+        return degraded(Problem.CONSUMER_LAG, cause, evidence, [(late, f"raftmq group describe {quote(name)}")])
     if not behind or oldest_ms < BEHIND_MS:
         return Explanation(Level.HEALTHY, "the group is up to date", evidence)
     return _explain_slow_group(group, behind[0], now_ms, evidence)
@@ -99,13 +100,13 @@ def _explain_slow_group(
         since = "yet" if silence_ms is None else f"for {describe_duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: it is stuck, or commits rarely"
         look = "check the application's log, because it may be failing on the next record"
-        return Explanation(Level.DEGRADED, cause, evidence, [(look, _peek_record_command(worst))])
+        return degraded(Problem.CONSUMER_LAG, cause, evidence, [(look, _peek_record_command(worst))])
     cause = f"the group consumes more slowly than records arrive, and {where} lags most"
     if len(group.members) < len(group.partitions):
         more = f"add consumers: up to {len(group.partitions)} can share its partitions"
-        return Explanation(Level.DEGRADED, cause, evidence, [(more, "")])
+        return degraded(Problem.CONSUMER_LAG, cause, evidence, [(more, "")])
     steps = [("every partition already has its own member: speed up the application, or add partitions", "")]
-    return Explanation(Level.DEGRADED, cause, evidence, steps)
+    return degraded(Problem.CONSUMER_LAG, cause, evidence, steps)
 
 
 def _peek_record_command(part: groups_pb2.GroupPartition) -> str:
@@ -176,7 +177,7 @@ def explain_queue(
     ] * (parked > 0)
     if settings.paused:
         steps = [("resume delivery", f"raftmq queue resume {topic} {name}"), *dead_letters]
-        return Explanation(Level.DEGRADED, "the queue is paused, so no messages are delivered", evidence, steps)
+        return degraded(Problem.STUCK_QUEUE, "the queue is paused, so no messages are delivered", evidence, steps)
     for part in group.partitions:
         if part.lost_end:
             offsets = f"offsets {part.lost_first} to {part.lost_end - 1} of partition {part.partition}"
@@ -186,7 +187,7 @@ def explain_queue(
                 ("if no copy is left, skip its messages and all earlier ones", seek),
             ]
             cause = f"the queue cannot get past {offsets}, because their tiered object is missing or damaged"
-            return Explanation(Level.DEGRADED, cause, evidence, steps)
+            return degraded(Problem.LOST_TIERED_OBJECT, cause, evidence, steps)
     broken = [part.partition for part in group.partitions if part.breaker_open_until.seconds or part.breaker_trying]
     if broken:
         after = f"{settings.breaker_failures} consecutive failures"
@@ -195,7 +196,7 @@ def explain_queue(
             ("show the failing messages", f"raftmq queue peek {topic} {name} --state delayed"),
             ("once the cause is fixed, close the circuit breaker", f"raftmq queue resume {topic} {name}"),
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.STUCK_QUEUE, cause, evidence, steps)
     is_sampled = activity is not None
     activity = activity or monitoring_pb2.QueueActivity()
     show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
@@ -213,21 +214,21 @@ def explain_queue(
     # The activity was read separately, so a dead letter that is being forwarded may be missing from it.
     forwards = settings.dead_letter_remove and (settings.dead_letter_topic or settings.dead_letter_exchange)
     is_forwarding = is_sampled and forwards and activity.forwarding == activity.parked
-    letters_level = Level.HEALTHY if is_forwarding else Level.DEGRADED
+    level, kind = (Level.HEALTHY, None) if is_forwarding else (Level.DEGRADED, Problem.DEAD_LETTERS)
     if parked and settings.dead_letter_exchange and settings.dead_letter_remove:
         cause = f"exchange {settings.dead_letter_exchange} has not yet accepted {count(parked, 'dead letter')}"
         steps = [("check that the exchange exists, and routes to a queue that is not full", "raftmq exchange list")]
-        return Explanation(letters_level, cause, evidence, steps + dead_letters)
+        return Explanation(level, cause, evidence, steps + dead_letters, kind)
     if parked:
         cause = f"the queue has {count(parked, 'dead letter')}"
-        return Explanation(letters_level, cause, evidence, dead_letters)
+        return Explanation(level, cause, evidence, dead_letters, kind)
     if failures > 1 and not activity.acknowledged_per_s:
         cause = f"messages keep failing: one has failed {count(failures, 'time')}, and none was acknowledged recently"
         steps = [
             ("show the messages that wait for a retry", f"raftmq queue peek {topic} {name} --state delayed"),
             ("find the consumers, whose logs have the errors", show_consumers[1]),
         ]
-        return Explanation(Level.DEGRADED, cause, evidence, steps)
+        return degraded(Problem.STUCK_QUEUE, cause, evidence, steps)
     if ready and not (leased or activity.is_busy or activity.consumers or activity.acknowledged_per_s):
         cause = f"the queue is not stuck: messages are ready, but no consumer is receiving them{receives}"
         may_be_delay_queue = settings.at_expiry == queue_pb2.AT_LOSS_PARK and not total("acked")
@@ -258,4 +259,4 @@ def _explain_stuck(activity: monitoring_pb2.QueueActivity, evidence: list[str]) 
     if (stuck := cause_of(activity)) is None:
         return None
     lasting = f"this has lasted for {describe_duration(activity.state_for.ToMilliseconds())}"
-    return Explanation(Level.DEGRADED, f"the queue {stuck.title}: {stuck.detail}", [*evidence, lasting], stuck.steps)
+    return degraded(Problem.STUCK_QUEUE, f"the queue {stuck.title}: {stuck.detail}", [*evidence, lasting], stuck.steps)

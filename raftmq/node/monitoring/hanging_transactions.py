@@ -13,9 +13,9 @@ from raftmq.common.durations import describe_duration
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import Method
 from raftmq.errors import RaftmqError
-from raftmq.health.assessment import Level
+from raftmq.health.problems import Problem
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.monitoring.diagnostics import Explanation
+from raftmq.node.monitoring.diagnostics import Explanation, degraded
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 SHORT_MS = 10_000
@@ -69,7 +69,7 @@ class HangingTransaction:
                 f"kafka-transactions.sh abort --topic {self.at.topic} --partition {self.at.partition} "
                 f"--start-offset {self.at.offset}",
             )
-            return Explanation(Level.DEGRADED, cause, list(evidence), [end])
+            return degraded(Problem.HANGING_TRANSACTION, cause, evidence, [end])
         name = quote(self.transaction)
         steps = [
             ("show its partitions and when it times out", f"raftmq transaction describe {name}"),
@@ -79,7 +79,7 @@ class HangingTransaction:
             ),
         ]
         cause = f"{blocked}: transaction {self.transaction} has been open for {describe_duration(self.open_ms)}"
-        return Explanation(Level.DEGRADED, cause, list(evidence), steps)
+        return degraded(Problem.HANGING_TRANSACTION, cause, evidence, steps)
 
 
 async def find_blocking_transaction(

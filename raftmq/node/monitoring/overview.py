@@ -132,8 +132,7 @@ def node_overviews(
     nodes = [process for host in snapshot.hosts.values() for process in host]
     outside = sorted({*snapshot.silent, *snapshot.node_views} - {node.info.node_id for node in nodes})
     return [_node_overview(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
-        monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.unreachable_nodes else "outside")
-        for number in outside
+        monitoring_pb2.NodeOverview(node_id=number, state=snapshot.node_state(number)) for number in outside
     ]
 
 
@@ -146,20 +145,10 @@ def _node_overview(
         node_id=number,
         address=f"{node.info.host}:{node.info.port}",
         rack=node.info.rack,
-        state=node_state(snapshot, node),
+        state=snapshot.node_state(number),
         is_controller=number == snapshot.cluster.controller,
         led_partitions=node.led_partitions,
         replicas=node.replicas,
         version="" if view is None else view.software_version,
         usage=usage,
     )
-
-
-def node_state(snapshot: ClusterSnapshot, node: ClusterNodeDescription) -> str:
-    """Return the node's state, as ``NodeOverview.state`` defines it."""
-    number = node.info.node_id
-    if number in snapshot.silent:
-        return "away" if number in snapshot.unreachable_nodes else "unheard"
-    if node.leaving:
-        return "drained"
-    return "fenced" if node.info.fenced else "up"

@@ -13,6 +13,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId, Offset, QueueId
+from raftmq.common.virtual_hosts import written_name
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.share_groups import share_group
@@ -164,6 +165,8 @@ class MonitoringService:
             if topic.kind is TopicKind.RECORDS:
                 response.topics += 1
                 response.partitions += len(topic.partitions)
+            else:
+                response.internal_partitions += len(topic.partitions)
         concerns = alerts.worst_first(
             [
                 *alerts.node_alerts(snapshot),
@@ -245,7 +248,7 @@ class MonitoringService:
             name
             for name, topic in sorted(image.topics.items())
             if topic.kind is TopicKind.RECORDS
-            and (wanted in name.lower() or wanted in declared_name(topic).lower())
+            and any(wanted in spelling.lower() for spelling in (name, written_name(name), declared_name(topic)))
             and (not only or name in only)
             and (not request.only_streams or is_stream(topic.settings))
             and sees(Resource.TOPIC, name)
@@ -341,7 +344,7 @@ class MonitoringService:
             topic = topics.get(group.topic_id)
             if topic is not None and sees(Resource.TOPIC, topic.name) and sees(Resource.GROUP, group.name):
                 declared = queue_name(topic, group.name)
-                if wanted in f"{topic.name} {group.name} {declared}".lower():
+                if wanted in f"{topic.name} {group.name} {declared} {written_name(topic.name)}".lower():
                     allowed_ms[topic.name, group.name] = group.settings.alert_after_ms
                     rows[topic.name, group.name] = monitoring_pb2.QueueActivity(
                         topic=topic.name,
@@ -396,7 +399,7 @@ class MonitoringService:
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
         explanation = await self._build_explanation(request, context)
-        diagnostics.link_runbook(explanation, request.WhichOneof("subject"))
+        diagnostics.link_runbook(explanation)
         is_cut_off = bool(self._dispatcher.connections.rejection) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
             diagnostics.warn_of_partial_view(explanation, self._view.controller.node_id)
@@ -407,6 +410,7 @@ class MonitoringService:
             evidence=explanation.evidence,
             steps=[monitoring_pb2.NextStep(text=text, command=command) for text, command in explanation.steps],
             is_cut_off=is_cut_off,
+            kind=explanation.kind or "",
         )
 
     async def _build_explanation(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:

@@ -41,8 +41,14 @@ def add_progress(row: monitoring_pb2.QueueActivity, latest: ProgressSummary, par
         message.is_held = latest.is_held
 
 
+def has_dead_letters(row: monitoring_pb2.QueueActivity) -> bool:
+    """Return whether a queue has dead letters that are not on their way to a destination."""
+    return row.parked > row.forwarding
+
+
 def finalize_queue_state(row: monitoring_pb2.QueueActivity) -> None:
     """Set a queue's final state, once `row` has the sums and the worst state of its partitions."""
+    row.has_dead_letters = has_dead_letters(row)
     if row.is_busy or row.leased:
         row.ClearField("unattended_for")
     if row.paused:

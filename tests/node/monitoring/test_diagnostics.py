@@ -71,7 +71,7 @@ def test_explain_partition_does_not_name_a_group_that_the_caller_may_not_see() -
         (snapshot(2), "down or unreachable", "raftmq serve --node 2"),
         (snapshot(2, heard=True), "other nodes can reach it", ""),
         (snapshot(disk="low"), "nearly full", "topic list"),
-        (snapshot(leaving=True), "drained", "cluster remove-node 2"),
+        (snapshot(leaving=True, replicas=0), "drained", "cluster remove-node 2"),
         (snapshot(replicas=0), "has no replicas", "cluster balance"),
     ],
 )

@@ -11,8 +11,10 @@ import yaml
 
 from raftmq.common.auth.permissions import allow_everything
 from raftmq.health.assessment import ClusterSnapshot, Level
+from raftmq.health.problems import Problem
+from raftmq.health.types import DamageReport
 from raftmq.node.monitoring import alerts, diagnostics
-from raftmq.node.monitoring.runbooks import PAGES, page_for
+from raftmq.node.monitoring.runbooks import PAGES
 from raftmq.v1 import monitoring_pb2
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
@@ -42,7 +44,8 @@ def test_every_prometheus_alert_links_to_a_page() -> None:
 
 
 def test_every_page_for_alerts_and_diagnoses_exists() -> None:
-    assert [page for _, page in PAGES if not exists(page)] == []
+    assert PAGES.keys() == set(Problem)
+    assert [page for page in PAGES.values() if not exists(page)] == []
 
 
 @pytest.mark.parametrize(
@@ -71,13 +74,13 @@ def test_alert_and_diagnoses_of_a_problem_name_the_same_page(seen: ClusterSnapsh
         (snapshot(2, 3, topic=LEADERLESS), "lost-majority.md"),
         (snapshot(2, 3, topic=LEADERLESS, heard=True), "network-partition.md"),
         (snapshot(2, topic=replace(TOPIC, partitions=(replace(PARTITION, in_sync=(1, 3)),))), "lost-disk.md"),
-        (node_2_reports(damage=(LOST,)), "damaged-data.md"),
+        (node_2_reports(damage_reports=(DamageReport(LOST, "orders", 0),)), "damaged-data.md"),
     ],
 )
 def test_diagnosis_of_a_partition_names_its_runbook(seen: ClusterSnapshot, page: str) -> None:
     [(topic, partition)] = seen.partitions
     found = diagnostics.explain_partition(seen, topic, partition, allow_everything)
-    diagnostics.link_runbook(found, "partition")
+    diagnostics.link_runbook(found)
     assert page in found.steps[-1][0], found
 
 
@@ -86,8 +89,14 @@ def test_name_of_a_queue_does_not_choose_its_page() -> None:
     assert "#stuck-queues" in alerts.with_runbook(alert).detail
 
 
-def test_unknown_problem_leads_to_troubleshooting_and_a_healthy_cluster_to_no_page() -> None:
-    assert page_for("something new").endswith("troubleshooting.md")
+@pytest.mark.parametrize("text", ["something new", "node 3 is saturated", "the certificate is full"])
+def test_wording_of_a_problem_does_not_choose_its_page(text: str) -> None:
+    [alert] = alerts.node_alerts(node_2_reports(damage=(text,)))
+    assert alert.kind == "damaged_data"
+    assert "damaged-data.md" in alerts.with_runbook(alert).detail
+
+
+def test_healthy_cluster_leads_to_no_page() -> None:
     found = diagnostics.explain_cluster(snapshot())
     diagnostics.link_runbook(found)
     assert (found.level, found.steps) == (Level.HEALTHY, [])
@@ -98,7 +107,7 @@ def test_node_that_waits_with_an_empty_disk_is_not_said_to_hang() -> None:
     silent = {2: "node 2 is not in the cluster that the request names"}
     found = diagnostics.explain_node(replace(seen, survey=replace(seen.survey, silent=silent, hanging={2})), 2)
     assert [command for _, command in found.steps if command] == ["raftmq cluster repair-node 2"]
-    assert page_for(found.cause).endswith("lost-disk.md")
+    assert PAGES[found.kind].endswith("lost-disk.md")
 
 
 def test_alert_about_a_node_that_waits_with_an_empty_disk_links_to_the_runbook_for_a_lost_disk() -> None:

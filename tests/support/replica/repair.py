@@ -95,7 +95,7 @@ class Files(Partition, Queues):
 
     def alerts(self, number):
         core = self.node_core(number)
-        return damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)
+        return [alert.text for alert in damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)]
 
     def known_lost(self, number):
         files = self.node_core(number).replicas.damage.files

@@ -7,7 +7,6 @@ and it cannot be given up.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
@@ -33,7 +32,6 @@ ALERT_INTERVAL_S = 0.25
 TIMEOUT_MS = 2_000
 BACKUP_SHARE = 0.25
 """The share of alerts for which the operator has a backup."""
-_ADVICE = re.compile(r"'raftmq cluster give-up-lost (\S+) (\d+) --first (\d+) --last (\d+)'")
 
 
 class LostEntries:
@@ -108,10 +106,10 @@ class LostEntries:
     def _losses_named_by_alerts(self) -> Iterator[tuple[GroupId, Partition, range]]:
         """Yield the records that the alerts of the running nodes advise giving up."""
         for core in filter(None, (node.node_core for node in self._cluster.nodes.values())):
-            alerts = damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)
-            for topic, number, first, last in _ADVICE.findall("\n".join(alerts)):
-                group = core.controller.image.topics[topic].partitions[int(number)].group
-                yield group, Partition(topic, int(number)), range(int(first), int(last) + 1)
+            for alert in damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of):
+                if alert.lost and alert.topic:
+                    group = core.controller.image.topics[alert.topic].partitions[alert.partition].group
+                    yield group, Partition(alert.topic, alert.partition), alert.lost
 
 
 def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Segment]:
