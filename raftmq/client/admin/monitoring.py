@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 
 from raftmq.client.net.protobuf_conversion import validating_constructor
 from raftmq.client.net.router import AdminApiBase
@@ -184,14 +185,27 @@ class Monitoring(AdminApiBase):
         partitions: Sequence[int] = (),
         newest: int = 10_000,
         limit: int = 100,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        oldest_first: bool = False,
     ) -> SearchResult:
         """Search the `newest` records of each partition for `text` in the key, the value or a header.
 
-        If `key` is given, only records with exactly that key match. Raises UnknownTopic and UnknownPartition.
+        If `key` is given, only records with exactly that key match. `since` and the exclusive `until` limit the append
+        time. With `oldest_first`, the oldest records are searched instead. Raises UnknownTopic and UnknownPartition.
         """
         request = validating_constructor(monitoring_pb2.SearchRecordsRequest)(
-            topic=topic, partitions=partitions, text=text, key=key, newest=newest, limit=limit
+            topic=topic,
+            partitions=partitions,
+            text=text,
+            key=key,
+            newest=newest,
+            limit=limit,
+            oldest_first=oldest_first,
         )
+        for field, time in ((request.since, since), (request.until, until)):
+            if time is not None:
+                field.FromDatetime(time)
         response: monitoring_pb2.SearchRecordsResponse = await self._read(
             rpc_methods.SEARCH_RECORDS, request, TIMEOUT_MS
         )

@@ -153,6 +153,12 @@ class PartitionMachine(StateMachine):
         self._taken_index = LogIndex(0)
 
     @property
+    def held_before_log(self) -> int:
+        """The number of records that have left the log, but that queue groups still hold."""
+        held = self.queues.held.offsets
+        return len(held) - held.count_from(self.log_start_offset) if held else 0
+
+    @property
     def last_stable_offset(self) -> Offset:
         return self.transactions.last_stable(self.next_offset)
 

@@ -137,6 +137,14 @@ class ListOffsetsMethod:
             group_start_offset=bounds.group_start_offset,
             last_stable_offset=bounds.last_stable_offset,
         )
+        replica = self._view.replicas.group(partition.group)
+        if (
+            replica is not None
+            and isinstance(replica.machine, PartitionMachine)
+            and (held := replica.machine.held_before_log)
+        ):
+            offsets.held_records = held
+            offsets.first_held_offset = next(iter(replica.machine.queues.held.offsets))
         if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
             if (about_ms := self._view.local_partitions.evicted_at(partition.group, Offset(first))) is not None:
                 offsets.position_appended_at.FromMilliseconds(about_ms)

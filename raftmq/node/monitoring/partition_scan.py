@@ -58,7 +58,7 @@ class Scan:
             response.records.extend(matches if search.oldest_first else reversed(matches))
             response.searched += searched
             rest.first, rest.end = (first + size, rest.end) if search.oldest_first else (rest.first, first)
-            if searched or not is_listing:  # compaction gaps must not produce an empty page
+            if searched:  # the gaps that compaction leaves, and those between held records, are free
                 left -= size
             step = min(4 * step, STEP_MAX if searched or not is_listing else NEWEST_MAX)
             if is_listing and self._bytes >= LISTED_BYTES / 2:

@@ -17,7 +17,8 @@ from raftmq.common.ids import GroupId
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.metadata_view import MetadataView
@@ -181,7 +182,7 @@ class ActivitySampler:
             rates = self.rates.get(name, TopicRates(0, 0, 0, 0))
             message = monitoring_pb2.TopicActivity(
                 topic=name,
-                records=sum(replica.machine.next_offset - replica.machine.log_start_offset for replica in led),
+                records=sum(_stored_records(replica.machine) for replica in led),
                 stored_bytes=sum(group.stored_bytes for group in led),
                 remote_bytes=sum(group.remote_bytes for group in led),
                 counted_partitions=len(led),
@@ -313,3 +314,8 @@ def quantile(spread: HistogramSnapshot, before: Sequence[int], share: float) -> 
         passed += count
         low = bound
     return low
+
+
+def _stored_records(machine: StateMachine) -> int:
+    held = machine.held_before_log if isinstance(machine, PartitionMachine) else 0
+    return machine.next_offset - machine.log_start_offset + held

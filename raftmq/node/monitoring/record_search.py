@@ -15,7 +15,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.ids import Offset
 from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.records.batch import partition_for_key
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, PermissionDenied, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
@@ -25,6 +25,7 @@ from raftmq.node.broker.dispatch.method_table import LeaderTarget, MethodHandler
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import unpack
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.monitoring.held_records import fetch_held_records
 from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, merge_into_page
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.v1 import broker_pb2, monitoring_pb2
@@ -65,29 +66,16 @@ class SearchMethods:
         )
         topic = self._view.topic(request.topic)
         ranges = await self._ranges_to_search(request, bounds, context)
-        later: list[Range] = []
-        scans: list[Scanned] = []
-        if request.HasField("key") and not request.ranges:
-            home = partition_for_key(request.key, len(topic.partitions))
-            scans = await self._scan_ranges(request, [part for part in ranges if part.partition == home], context)
-            later = [part for part in ranges if part.partition != home]
-            if not any(scan.records for scan in scans):  # producers choose partitions, and topics grow
-                scans = scans + await self._scan_ranges(request, later, context)
-                later = []
-        else:
-            scans = await self._scan_ranges(request, ranges, context)
-        heard = {scan.rest.partition for scan in scans} | {part.partition for part in later}
+        scans = await self._scan_ranges(request, ranges, context)
+        heard = {scan.rest.partition for scan in scans}
         response = merge_into_page(scans, request.limit or LIMIT, oldest_first=request.oldest_first)
         has_more = _has_more(request, response, {part.partition: part for part in ranges})
         response.header.CopyFrom(self._view.controller_header())
-        response.rest.extend(part for part in later if part.first < part.end)
         response.silent_partitions.extend(sorted(set(numbers or range(len(topic.partitions))) - heard))
         response.coming.extend(
             Range(partition=number, first=_visible_end_offset(part)) for number, part in bounds.items()
         )
-        response.is_partial = (
-            has_more or bool(response.silent_partitions) or any(part.first < part.end for part in later)
-        )
+        response.is_partial = has_more or bool(response.silent_partitions)
         return response
 
     async def _fetch_offset_bounds(
@@ -104,7 +92,7 @@ class SearchMethods:
         offsets or times select.
         """
         ranges = {
-            number: Range(partition=number, first=part.log_start_offset, end=_visible_end_offset(part))
+            number: Range(partition=number, first=_first_stored_offset(part), end=_visible_end_offset(part))
             for number, part in bounds.items()
         }
         for wanted in request.ranges:
@@ -119,7 +107,9 @@ class SearchMethods:
                 then = await self._fetch_offset_bounds(asked, context)
                 ranges = {number: offset_range for number, offset_range in ranges.items() if number in then}
                 for number, offset_range in ranges.items():
-                    setattr(offset_range, limit, min(offset_range.end, then[number].offset_appended_at))
+                    offset = then[number].offset_appended_at
+                    if limit == "end" or offset > then[number].log_start_offset:  # else held records may match too
+                        setattr(offset_range, limit, min(offset_range.end, offset))
         return list(ranges.values())
 
     async def _scan_ranges(self, request: Search, ranges: Sequence[Range], context: CallContext) -> list[Scanned]:
@@ -132,6 +122,8 @@ class SearchMethods:
             key=request.key if request.HasField("key") else None,
             oldest_first=request.oldest_first,
             preview_bytes=request.preview_bytes,
+            since=request.since if request.HasField("since") else None,
+            until=request.until if request.HasField("until") else None,
         )
 
         async def ask(part: Range) -> Scanned:
@@ -166,6 +158,12 @@ class SearchMethods:
         name = f"{search.topic}/{search.ranges[0].partition}"
 
         async def read(offset: int) -> broker_pb2.FetchResponse:
+            replica = self._view.replicas.group(group)
+            machine = None if replica is None else replica.machine
+            if isinstance(machine, PartitionMachine) and offset < machine.log_start_offset and machine.held_before_log:
+                held = await fetch_held_records(self._view.queues.driver(group), offset, PART_BYTES)
+                in_time = [stored for stored in held.records if _is_in_period(search, stored.append_time_ms)]
+                return broker_pb2.FetchResponse(records=in_time, next_offset=held.next_offset)
             fetched = await self._view.local_partitions.fetch(group, Offset(offset), PART_BYTES, 1, 0, is_traffic=False)
             answer = broker_pb2.FetchResponse(next_offset=fetched.next_offset)
             with Reservation(self._view.local_partitions.budget, Purpose.READS) as memory:
@@ -207,8 +205,7 @@ class SearchMethods:
     async def _find_key_in_topic(
         self, topic: TopicRecord, key: bytes, response: monitoring_pb2.FindKeyResponse, context: CallContext
     ) -> None:
-        home = partition_for_key(key, len(topic.partitions))
-        search = Search(topic=topic.name, partitions=[home], key=key, limit=1, preview_bytes=KEY_PREVIEW_BYTES)
+        search = Search(topic=topic.name, key=key, limit=1, preview_bytes=KEY_PREVIEW_BYTES)
         try:
             answer = await self._dispatcher.call(rpc_methods.SEARCH_RECORDS, search, context)
         except PermissionDenied:
@@ -216,7 +213,10 @@ class SearchMethods:
         except RaftmqError:
             response.topics_left_out += 1
             return
-        response.topics_searched += 1
+        if answer.silent_partitions or (answer.is_partial and not answer.records):
+            response.topics_left_out += 1
+        else:
+            response.topics_searched += 1
         response.found.extend(monitoring_pb2.FoundKey(topic=topic.name, newest=match) for match in answer.records)
 
 
@@ -229,6 +229,15 @@ def _validate_search_request(request: Search, prefix: str = "") -> None:
         raise InvalidArgument("must not name the same partition twice", field=prefix + "ranges")
     for part in request.ranges:
         expect_at_most(OFFSET_MAX, max(part.first, part.end), prefix + "ranges")
+
+
+def _is_in_period(search: Search, time_ms: int) -> bool:
+    until_ms = timestamp_ms(search, "until")
+    return (timestamp_ms(search, "since") or 0) <= time_ms and (until_ms is None or time_ms < until_ms)
+
+
+def _first_stored_offset(bounds: broker_pb2.PartitionOffsets) -> int:
+    return bounds.first_held_offset if bounds.HasField("first_held_offset") else bounds.log_start_offset
 
 
 def _visible_end_offset(bounds: broker_pb2.PartitionOffsets) -> int:

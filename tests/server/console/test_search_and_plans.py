@@ -52,9 +52,7 @@ async def test_record_search_finds_keys_and_does_not_count_as_fetch_traffic(clus
     await api.produce("looked", "misplaced", key="7", partition=(home + 1) % 3)
     await api.produce("looked", "stray", key="x", partition=(partition_for_key(b"x", 3) + 1) % 3)
     by_key = {"topic": "looked", "key": b64("7")}
-    first = await api("Monitoring.SearchRecords", **by_key)
-    assert (values(first), first["isPartial"]) == (["the one"], True)
-    assert values(await api("Monitoring.SearchRecords", **by_key, ranges=first["rest"])) == ["misplaced"]
+    assert values(await api("Monitoring.SearchRecords", **by_key)) == ["misplaced", "the one"]
     assert values(await api("Monitoring.SearchRecords", topic="looked", key=b64("x"))) == ["stray"]
     assert values(await api("Monitoring.SearchRecords", topic="looked", until="2020-01-01T00:00:00Z")) == []
     assert [found["topic"] for found in (await api("Monitoring.FindKey", key=b64("7")))["found"]] == ["looked"]

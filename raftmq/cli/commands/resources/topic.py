@@ -30,10 +30,12 @@ from raftmq.cli.commands.resources.apply import save_plan
 from raftmq.cli.offset_options import check_offset_not_past_end, cluster_time, parse_start_position, resolve_offsets
 from raftmq.cli.removal_prompts import confirm_deletion, confirm_if_removes, look_up
 from raftmq.cli.setting_options import show_settings, with_topic_settings
+from raftmq.cli.time_options import parse_time_option
 from raftmq.client import Client
 from raftmq.client.admin.monitoring import TopicSize
 from raftmq.client.admin.topics import NewTopic
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import format_replica_count
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
@@ -53,11 +55,11 @@ async def search(
     target: Target,
     name: TopicArgument,
     text: Annotated[
-        str, typer.Argument(metavar="TEXT", help="The text to find in keys, values and header values.")
+        str, typer.Argument(metavar="TEXT", help="The text to find in keys, values and header values. Case matters.")
     ] = "",
     key: Annotated[
         str | None,
-        typer.Option(help="Match only records with exactly this key. The key's partition is searched first."),
+        typer.Option(help="Match only records with exactly this key."),
     ] = None,
     partition: PartitionsOption = None,
     newest: Annotated[
@@ -66,12 +68,28 @@ async def search(
     limit: Annotated[
         int, typer.Option("--max", min=1, max=1_000, help="Maximum number of matching records to show.")
     ] = 100,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Search only records appended at or after this time: 2026-01-31T08:00, or an age such as 2h.",
+        ),
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Search only records appended before this time.")
+    ] = None,
+    oldest_first: Annotated[
+        bool, typer.Option("--oldest-first", help="Search and print the oldest records first.")
+    ] = False,
 ) -> None:
     """Search recent records for a text, and print the matches, newest first.
 
     Each match is one JSON object per line, as in 'consume --json'. The search runs on the nodes, which send only
     the matches.
     """
+    first, end = parse_time_option(since, "--since"), parse_time_option(until, "--until")
+    if first is not None and end is not None and end <= first:
+        raise typer.BadParameter("must be later than --since", param_hint="--until")
     async with target.lookup_client() as client:
         result = await client.monitoring.search_records(
             name,
@@ -80,6 +98,9 @@ async def search(
             partitions=partition or (),
             newest=newest,
             limit=limit,
+            since=first,
+            until=end,
+            oldest_first=oldest_first,
         )
     for record in result.records:
         sys.stdout.buffer.write(json_line(record))
@@ -233,7 +254,13 @@ def _confirm_fewer_replicas(target: Target, name: str, replicas: int) -> None:
 async def settings(
     target: Target,
     name: Annotated[
-        str, typer.Argument(metavar="TOPIC", help="Also show the current settings of this topic.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="TOPIC",
+            help="Also show the current settings of this topic.",
+            show_default=False,
+            callback=stored_name,
+        ),
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
