@@ -33,6 +33,10 @@ class TransientQueues(Protocol):
     ) -> None:
         """Put the records into each of the queues. Raise RaftmqError if one of them may not have all records."""
 
+    async def delete_unbound_exchanges(self, exchanges: Sequence[str]) -> None:
+        """Delete the auto-delete exchanges among `exchanges` to which no queue is bound any more, not even a transient
+        one."""
+
 
 class ExchangeRouting:
     """Routes records through exchanges. `transient` is None in a cluster without an AMQP listener."""

@@ -65,7 +65,7 @@ class AmqpNode:
         self.auto_deletion = AutoDeletion(context, directory, self.gossip, self.queues, self.topology)
         self.delayed = DelayedMessages(context, self.queues, self.routes)
         self.dead_letters: DeadLetterRoutes = DeadLetterRoutes(context, self.routes, self.delayed, self.topology)
-        self.bridge = TransientQueueBridge(context, self.queues, self.routes)
+        self.bridge = TransientQueueBridge(context, self.queues, self.routes, self.topology)
         self._remote_server = RemoteQueueServer(context, self.queues, self.topology.store_local_queue)
         self._image = MetadataImage()
         self._ready = asyncio.Event()

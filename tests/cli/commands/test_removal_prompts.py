@@ -46,7 +46,7 @@ async def test_commands_count_what_they_would_delete_and_change_nothing_without_
         """policy set short '^jo' '{"max-length": 1}'""": "up to 3 existing messages",
         """policy set brief '^jo' '{"message-ttl": 60000}' --operator""": "up to 4 existing messages",
         "topic delete-records jobs --before 3": "Delete 3 records",
-        "topic delete jobs": "It has 4 records",
+        "topic delete jobs": "The topic has 4 records",
         "queue purge jobs workers": "4 now",
         "queue seek jobs workers 3": "skip up to 3 unacknowledged messages",
         "queue seek jobs workers latest": "skip up to 4 unacknowledged messages",

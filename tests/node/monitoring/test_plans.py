@@ -29,7 +29,7 @@ CHANGES: dict[str, Any] = {
     "purge": QUEUE, "balance": {}, "cancel_operation": {"operation_id": 1}, "abort_transaction": {"id": "t"},
     "move_back": QUEUE, "change_replication_factor": {"topic": "orders", "replication_factor": 1},
     "set_policy": {"policy": {"name": "p", "pattern": "^orders", "definition": '{"max-length": 1}'}},
-    "delete_policy": {"name": "p"},
+    "delete_policy": {"name": "p"}, "delete_queue": {"topic": "orders", "group": "amqp"},
 }  # fmt: skip
 
 

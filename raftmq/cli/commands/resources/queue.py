@@ -50,11 +50,12 @@ from raftmq.client import Client
 from raftmq.client.admin.plans import Plan
 from raftmq.client.admin.queues import QueueCounts, QueueGroupDescription, QueueSettings
 from raftmq.client.admin.temporary_queues import TemporaryQueue
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.errors import AlreadyExists, RaftmqError, UnknownQueueGroup, UnknownTopic
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, parse_stored_declaration
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
-_UNPROCESSED = ("dropped", "overflowed", "skipped")
+_UNPROCESSED = ("dropped", "overflowed", "skipped", "expired", "purged")
 """The counts of finished messages that 'describe' shows unless they are 0."""
 
 app = typer.Typer(
@@ -231,7 +232,10 @@ async def show_group_settings(
 async def list_groups(
     target: Target,
     name: Annotated[
-        str, typer.Argument(metavar="TOPIC", help="List only the queue groups of this topic.", show_default=False)
+        str,
+        typer.Argument(
+            metavar="TOPIC", help="List only the queue groups of this topic.", show_default=False, callback=stored_name
+        ),
     ] = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -306,7 +310,7 @@ async def temporary(
 @app.command()
 @client_command
 async def describe(target: Target, name: TopicArgument, group: GroupArgument, as_json: JsonOption = False) -> None:
-    """Show a queue group's message counts, whether it is paused, and the state of its circuit breaker.
+    """Show a queue group's message counts, its changed settings, and the state of its circuit breaker.
 
     \b
     unseen    not yet read from the topic by this group
@@ -318,6 +322,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
     done      acknowledged or otherwise finished
     dropped   done, because they were rejected or failed too often
     skipped   done, because they were deleted from the topic first
+    expired   not delivered in time
+    purged    done, because the queue was purged
     """
     name = queue_topic_name(name, group)
     async with target.lookup_client() as client:
@@ -344,6 +350,10 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
             row.append(_format_circuit_breaker(partition))
         rows[-1].append("")
     output.show(output.table(f"{name} for {group}", headings, rows))
+    defaults = asdict(QueueSettings())
+    changed = {key: value for key, value in asdict(described.settings).items() if value != defaults[key]}
+    assignments = output.make_printable(" ".join(QUEUE_GROUP_SETTINGS.format_assignments(changed)))
+    output.print_text(f"settings: {assignments or 'all have their defaults'}")
     if described.settings.paused:
         output.print_text(
             f"paused: no messages are delivered until you run 'raftmq queue resume {name} {quote(group)}'"
@@ -361,8 +371,23 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
 
 @app.command()
 @client_command
-def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOption = False) -> Work:
+def delete(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    entire: Annotated[
+        bool,
+        typer.Option(
+            "--entire",
+            help="With the group amqp or sqs, delete the queue as its own clients would, with its messages and "
+            "bindings.",
+        ),
+    ] = False,
+    yes: YesOption = False,
+) -> Work:
     """Delete a queue group and its state, but keep the records. Asks for confirmation unless --yes is given."""
+    if entire:
+        return _delete_entire_queue(target, {"topic": queue_topic_name(name, group), "group": group}, yes=yes)
     if not yes:
         question = f"Delete group '{group}' of topic '{name}', and the state of all its messages?"
         confirm_deletion(target, question, delete_queue_group={"topic": name, "group": group})
@@ -371,6 +396,18 @@ def delete(target: Target, name: TopicArgument, group: GroupArgument, yes: YesOp
         async with target.client() as client:
             await client.queues.delete_group(name, group)
         output.print_text(f"deleted group {group} of topic {name}")
+
+    return work()
+
+
+def _delete_entire_queue(target: Target, queue: dict[str, str], *, yes: bool) -> Work:
+    if not yes:
+        confirm_deletion(target, "Delete this queue, with its messages and bindings?", delete_queue=queue)
+
+    async def work() -> None:
+        async with target.client() as client:
+            plan = await client.plans.make(delete_queue=queue)
+            output.print_text(await client.plans.apply(plan.id))
 
     return work()
 

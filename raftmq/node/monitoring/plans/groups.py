@@ -9,10 +9,11 @@ from typing import Any
 
 from raftmq.common import rpc_methods
 from raftmq.common.durations import describe_duration
+from raftmq.common.virtual_hosts import written_name
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
 from raftmq.health.assessment import count
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unchanged_check
-from raftmq.v1 import groups_pb2, transactions_pb2
+from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8
 
@@ -42,9 +43,14 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
         return facts(await moves(planning))
 
     offsets = await moves(planning)
-    committed = [reset for reset in offsets if reset.HasField("before")]
-    again = sum(max(0, reset.before - reset.after) for reset in committed)
-    skipped = sum(max(0, reset.after - reset.before) for reset in committed)
+    asked = broker_pb2.ListOffsetsRequest(topic=request.topic.topic, partitions=[reset.partition for reset in offsets])
+    bounds = {
+        part.partition: part for part in (await planning.read_as_node(rpc_methods.LIST_OFFSETS, asked)).partitions
+    }
+    # As for the lag, a group reads from the start of the log if it has no committed offset, or an earlier one.
+    shifts = [reset.after - max(reset.before, bounds[reset.partition].log_start_offset) for reset in offsets]
+    again = sum(max(0, -shift) for shift in shifts)
+    skipped = sum(max(0, shift) for shift in shifts)
     effects = [f"{count(again, 'record')} will be read again"] * (again > 0) + [
         f"{count(skipped, 'record')} will be skipped"
     ] * (skipped > 0)
@@ -55,7 +61,7 @@ async def reset_offsets(planning: PlanContext, request: groups_pb2.ResetOffsetsR
     if len(offsets) > len(lines):
         lines.append(f"and {count(len(offsets) - len(lines), 'other partition')}")
     return Draft(
-        f"The offsets of {request.group} in {request.topic.topic} will be reset"
+        f"The offsets of {request.group} in {written_name(request.topic.topic)} will be reset"
         + (f": {', '.join(effects)}." if effects else "."),
         rpc_methods.RESET_OFFSETS,
         _reset_requests_by_offset(request, offsets) if to == "latest" else [request],

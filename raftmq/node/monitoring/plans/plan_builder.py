@@ -127,6 +127,8 @@ class Draft:
     guard: Callable[[PlanContext], Awaitable[None]] | None = None
     """A check that raises PlanOutdated if the plan's description is no longer true."""
     removed_records: int | None = None
+    follow_up: Callable[[PlanContext], Awaitable[None]] | None = None
+    """Work that is done once all requests have succeeded."""
 
 
 def outdated_error(why: str) -> PlanOutdated:

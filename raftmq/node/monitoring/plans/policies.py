@@ -9,7 +9,7 @@ from functools import reduce
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.common.virtual_hosts import VirtualHost, written_name
 from raftmq.core.metadata import policies, policy_definitions, streams
 from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
@@ -79,7 +79,7 @@ async def _removals(planning: PlanContext, before: MetadataImage, vhost: str, ch
         for group in before.queue_groups_of(topic.topic_id):
             settings = after.queue_groups[group.id].settings
             removed.add(await removals.of_queue_group(planning, name, group.name, group.settings, settings))
-        label = name if planning.visibility_filter(Resource.TOPIC, name) else "Another queue"
+        label = written_name(name) if planning.visibility_filter(Resource.TOPIC, name) else "Another queue"
         warnings = [f"{label}: {warning}" for warning in removed.warnings]
         total.add(replace(removed, warnings=warnings))
     total.warnings.sort(key=lambda warning: "existing" not in warning)  # those with a count come first

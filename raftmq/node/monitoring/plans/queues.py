@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.virtual_hosts import stored_name, written_name
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, RaftmqError, Unavailable
+from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
 from raftmq.health.assessment import count, format_numbers
-from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.queues.admin import OFFSETS_MAX
 from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
 from raftmq.node.broker.queues.redrive_to_source import check_duplicate_delivery, source_queues_of
 from raftmq.node.monitoring.dead_letters import CHOSEN_MAX
 from raftmq.node.monitoring.plans import removals
+from raftmq.node.monitoring.plans.counts import queue_label, ready_messages
 from raftmq.node.monitoring.plans.plan_builder import (
     Draft,
     PlanContext,
@@ -39,6 +39,7 @@ DESTINATIONS_SHOWN = 10
 
 
 async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupChange) -> Draft:
+    change.topic = stored_name(change.topic)
     values: dict[str, Any] = parse_settings(QUEUE_GROUP_SETTINGS, change.settings)
     settings = QueueSettings(**values)
     request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
@@ -49,7 +50,7 @@ async def create_queue_group(planning: PlanContext, change: plans_pb2.QueueGroup
     begin = "at the first record" if settings.start == "earliest" else "with new records"
     removed = await removals.of_queue_group(planning, change.topic, change.group, None, settings)
     return Draft(
-        f"Queue group {change.group} will be created on topic {change.topic}, starting {begin}.",
+        f"Queue group {change.group} will be created on topic {written_name(change.topic)}, starting {begin}.",
         rpc_methods.SET_GROUP,
         [request],
         f"Created queue group {change.group}.",
@@ -68,14 +69,14 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
     if not values:
         raise InvalidArgument("nothing would change: specify at least one setting", field="settings")
     await planning.current_image()  # the group may have been changed through another node a moment ago
-    group = _require_queue_group(planning, change.topic, change.group)
+    group = require_queue_group(planning, change.topic, change.group)
     after = replace(group.own_settings, **values)
     request.settings.CopyFrom(settings_to_proto(after))
     request.expected_version = group.version
     await planning.validate(rpc_methods.SET_GROUP, request)
-    summary = f"Queue group {group.name} will be changed without interrupting its consumers."
     outcome = "Saved the settings."
-    label = _queue_display_name(planning, change.topic, group.name)
+    label = queue_label(change.topic, group.name)
+    summary = f"Queue {label} will be changed without interrupting its consumers."
     if values == {"paused": True}:
         summary = f"Delivery to {label} will pause. Consumers can still settle the messages that they hold."
         outcome = f"Paused {label}."
@@ -91,43 +92,20 @@ async def alter_queue_group(planning: PlanContext, change: plans_pb2.QueueGroupC
         _set_cli_command(change, values),
         [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *removed.warnings],
         bool(removed.warnings),
-        _group_unchanged_check(change.topic, group),
+        group_unchanged_check(change.topic, group),
         removed.records,
     )
 
 
 def _set_cli_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
-    return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.format_assignments(values))
-
-
-async def delete_queue_group(planning: PlanContext, queue: monitoring_pb2.QueueSubject) -> Draft:
-    request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
-    await planning.authorize(rpc_methods.DELETE_GROUP, request)
-    group = _require_queue_group(planning, queue.topic, queue.group)
-    details = [
-        "The records stay in the topic. Workers that keep running recreate the group, with the default settings."
-    ]
-    with suppress(RaftmqError):  # a group can be deleted while its partitions are unavailable
-        asked = queue_pb2.DescribeGroupRequest(topic=queue.topic, group=queue.group)
-        parts = (await planning.read_briefly(rpc_methods.DESCRIBE_GROUP, asked)).partitions
-        unfinished = sum(part.ready + part.waiting + part.leased + part.delayed + part.unseen for part in parts)
-        parked = sum(part.parked for part in parts)
-        details.append(f"It has {count(unfinished, 'unacknowledged message')} and {count(parked, 'dead letter')}.")
-    return Draft(
-        f"Queue group {group.name} will be deleted, with its delivery state and its dead letters.",
-        rpc_methods.DELETE_GROUP,
-        [request],
-        f"Deleted queue group {group.name}.",
-        command("queue delete", queue.topic, queue.group),
-        details,
-        loses_data=True,
-        guard=_group_unchanged_check(queue.topic, group),
+    return command(
+        "queue set", written_name(change.topic), change.group, *QUEUE_GROUP_SETTINGS.format_assignments(values)
     )
 
 
 async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupRequest) -> Draft:
     await planning.authorize(rpc_methods.RESUME_GROUP, request)
-    group = _require_queue_group(planning, request.topic, request.group)
+    group = require_queue_group(planning, request.topic, request.group)
 
     def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
         for failure in answers[0].failures:
@@ -135,28 +113,29 @@ async def close_breaker(planning: PlanContext, request: queue_pb2.ResumeGroupReq
         return "Closed the circuit breaker."
 
     return Draft(
-        f"Delivery to {group.name} will resume immediately, without waiting for the circuit breaker.",
+        f"Delivery to {queue_label(request.topic, group.name)} will resume immediately, "
+        "without waiting for the circuit breaker.",
         rpc_methods.RESUME_GROUP,
         [request],
         outcome,
-        command("queue resume", request.topic, request.group, partition=list(request.partitions)),
+        command("queue resume", written_name(request.topic), request.group, partition=list(request.partitions)),
     )
 
 
 async def purge(planning: PlanContext, request: queue_pb2.PurgeRequest) -> Draft:
     await planning.authorize(rpc_methods.PURGE, request)
-    group = _require_queue_group(planning, request.topic, request.group)
+    group = require_queue_group(planning, request.topic, request.group)
     waiting = await _count_waiting(planning, request.topic, request.group, request.partitions)
     return Draft(
-        f"All waiting messages of {_queue_display_name(planning, request.topic, group.name)} will be purged: "
+        f"All waiting messages of {queue_label(request.topic, group.name)} will be purged: "
         f"{waiting:,} now, plus any that arrive meanwhile.",
         rpc_methods.PURGE,
         [request],
         lambda answers: f"Purged {count(answers[0].purged, 'message')}.",
-        command("queue purge", request.topic, request.group, partition=list(request.partitions)),
+        command("queue purge", written_name(request.topic), request.group, partition=list(request.partitions)),
         ["Dead letters and unacknowledged messages are kept. Other groups are not affected."],
         loses_data=True,
-        guard=_group_unchanged_check(request.topic, group),
+        guard=group_unchanged_check(request.topic, group),
     )
 
 
@@ -164,15 +143,10 @@ async def _count_waiting(planning: PlanContext, topic: str, group: str, partitio
     """Return the number of a queue's messages that are neither in flight nor dead-lettered."""
     request = queue_pb2.DescribeGroupRequest(topic=topic, group=group, partitions=partitions)
     parts = (await planning.read_as_node(rpc_methods.DESCRIBE_GROUP, request)).partitions
-    return sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
+    return sum(ready_messages(part) + part.delayed for part in parts)
 
 
-def _queue_display_name(planning: PlanContext, topic: str, group: str) -> str:
-    """Return the name by which users know a work queue (queue group)."""
-    return queue_name(planning.view.topic(topic), group) or group
-
-
-def _require_queue_group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
+def require_queue_group(planning: PlanContext, topic: str, name: str) -> QueueGroupRecord:
     return QueueGroupMethods(planning.view).group(topic, name)
 
 
@@ -181,7 +155,7 @@ async def _group_id_and_version(topic: str, name: str, planning: PlanContext) ->
     return None if group is None else (group.id, group.version)
 
 
-def _group_unchanged_check(topic: str, group: QueueGroupRecord) -> Any:
+def group_unchanged_check(topic: str, group: QueueGroupRecord) -> Any:
     why = f"queue group {group.name} was altered, or recreated"
     return unchanged_check(partial(_group_id_and_version, topic, group.name), (group.id, group.version), why)
 
@@ -198,7 +172,8 @@ async def redrive(planning: PlanContext, change: plans_pb2.LettersChange) -> Dra
     if counted.looping:
         details.append(f"{counted.looping:,} more will stay, because they have reached redrives_max.")
     return Draft(
-        f"{count(number, 'dead letter')} will be redriven to {change.group}, with a new set of attempts.",
+        f"{count(number, 'dead letter')} will be redriven to {queue_label(change.topic, change.group)}, with a new "
+        "set of attempts.",
         rpc_methods.REDRIVE,
         requests,
         partial(_dead_letter_result_text, "redriven", "Redrove", number),
@@ -216,7 +191,7 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
     requests = _requests_for_previewed(queue_pb2.DropParkedRequest, change, counted)
     number = sum(request.max_messages for request in requests)
     return Draft(
-        f"{count(number, 'dead letter')} will be dropped permanently from {change.group}.",
+        f"{count(number, 'dead letter')} will be dropped permanently from {queue_label(change.topic, change.group)}.",
         rpc_methods.DROP_PARKED,
         requests,
         partial(_dead_letter_result_text, "dropped", "Dropped", number),
@@ -229,7 +204,7 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
 
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
     await planning.authorize(rpc_methods.MOVE_BACK, request)
-    group = _require_queue_group(planning, request.topic, request.group)
+    group = require_queue_group(planning, request.topic, request.group)
     image = planning.view.image
     origins = source_queues_of(image, request.topic)
     warning = await check_duplicate_delivery(
@@ -247,7 +222,7 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
     if not waiting:
         raise PreconditionFailed("the dead-letter queue has no messages to move", field="topic")
     request.max_messages = min(waiting, limit or waiting, 2**32 - 1)
-    details = [f"Possible destination: {declared_name(topic) or topic.name}" for topic in topics[:DESTINATIONS_SHOWN]]
+    details = [f"Possible destination: {written_name(topic.name)}" for topic in topics[:DESTINATIONS_SHOWN]]
     details.append("They are appended as new messages, so every group that reads a destination receives them.")
     drops = any(
         removals.drops_on_overflow(other.settings)
@@ -263,15 +238,21 @@ async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -
 
     return Draft(
         f"{count(request.max_messages, 'message')} will be moved from "
-        f"{_queue_display_name(planning, request.topic, group.name)} "
+        f"{queue_label(request.topic, group.name)} "
         "back to the queues that they came from." + f" Warning: {warning}." * bool(warning),
         rpc_methods.MOVE_BACK,
         [request],
         outcome,
-        command("queue move-back", request.topic, request.group, max=limit or None, allow_duplicates=bool(warning)),
+        command(
+            "queue move-back",
+            written_name(request.topic),
+            request.group,
+            max=limit or None,
+            allow_duplicates=bool(warning),
+        ),
         details,
         loses_data=drops,
-        guard=_group_unchanged_check(request.topic, group),
+        guard=group_unchanged_check(request.topic, group),
     )
 
 
@@ -370,7 +351,7 @@ def _dead_letter_cli_command(
     most = max(len(chosen.offsets) for chosen in counted.chosen)
     return command(
         f"queue {verb}",
-        change.topic,
+        written_name(change.topic),
         change.group,
         partition=_selected_partition(change),
         offset=list(wanted.offsets),

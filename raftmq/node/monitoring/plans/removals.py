@@ -5,17 +5,22 @@ Counts are upper bounds. A limit on age affects every record, because even the n
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from raftmq.common import rpc_methods
+from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.durations import describe_duration
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import count
+from raftmq.node.monitoring.plans.counts import queue_label, ready_messages, unacknowledged_messages
 from raftmq.node.monitoring.plans.plan_builder import PlanContext
 from raftmq.settings import DepthLimit, QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2
+
+QUEUES_SHOWN = 10
 
 _Loss = tuple[str, Callable[[], Awaitable[int]]]
 """A warning, and the function that counts the records which it concerns."""
@@ -35,7 +40,30 @@ class Removals:
 
 
 async def of_topic(planning: PlanContext, topic: str, before: TopicSettings, after: TopicSettings) -> Removals:
-    return await _count(_topic_losses(_Counter(planning, topic), before, after), "record")
+    removed = await _count(_topic_losses(_Counter(planning, topic), before, after), "record")
+    by_age = _shortens_retention(before, after) and not after.keeps_unfinished
+    if by_age or _is_narrower("retention_bytes", before, after):
+        removed.warnings += await _unprocessed_warnings(planning, topic)
+    return removed
+
+
+async def _unprocessed_warnings(planning: PlanContext, topic: str) -> list[str]:
+    """Warn of the messages that retention can take from the topic's queues before they are delivered."""
+    image = planning.view.image
+    groups = image.queue_groups_of(image.topics[topic].topic_id) if topic in image.topics else ()
+    names = sorted(group.name for group in groups if group.settings.retention == "log")
+    visible = [name for name in names if planning.visibility_filter(Resource.GROUP, name)][:QUEUES_SHOWN]
+
+    async def warn(group: str) -> str:
+        try:
+            number = await _Counter(planning, topic, group).ready()
+        except RaftmqError:
+            return f"Queue {queue_label(topic, group)} can lose unprocessed messages, which cannot be counted now."
+        return f"Queue {queue_label(topic, group)} can lose its {count(number, 'unprocessed message')}." * (number > 0)
+
+    others = len(names) - len(visible)
+    warnings = await asyncio.gather(*map(warn, visible))
+    return [*filter(None, warnings), *[f"{count(others, 'other queue')} can lose unprocessed messages."] * (others > 0)]
 
 
 async def of_queue_group(
@@ -60,15 +88,20 @@ async def _count(losses: Iterator[_Loss], noun: str) -> Removals:
     return Removals(warnings, max(numbers, default=0) if is_known else None)
 
 
-def _topic_losses(counter: _Counter, before: TopicSettings, after: TopicSettings) -> Iterator[_Loss]:
-    def is_narrower(name: str) -> bool:
-        return _is_lower(getattr(after, name) * after.deletes, getattr(before, name) * before.deletes)
+def _is_narrower(limit: str, before: TopicSettings, after: TopicSettings) -> bool:
+    return _is_lower(getattr(after, limit) * after.deletes, getattr(before, limit) * before.deletes)
 
+
+def _shortens_retention(before: TopicSettings, after: TopicSettings) -> bool:
     stops_keeping = before.keeps_unfinished and not after.keeps_unfinished and after.retention_ms and after.deletes
-    if is_narrower("retention_ms") or stops_keeping:
+    return _is_narrower("retention_ms", before, after) or bool(stops_keeping)
+
+
+def _topic_losses(counter: _Counter, before: TopicSettings, after: TopicSettings) -> Iterator[_Loss]:
+    if _shortens_retention(before, after):
         age = describe_duration(after.retention_ms)
         yield f"Older records will be deleted permanently, once they are {age} old.", counter.records
-    if is_narrower("retention_bytes"):
+    if _is_narrower("retention_bytes", before, after):
         size = f"{after.retention_bytes:,} bytes"
         yield f"Older records will be deleted permanently, beyond {size} in a partition.", counter.records
     if after.compacts and not before.compacts:
@@ -146,8 +179,10 @@ class _Counter:
         if self.new_group is not None:
             return await self.records(allowance) if self.new_group.retention != "log" else 0
         parts = await self._queue_counts(self.group)
-        backlogs = (part.ready + part.waiting + part.leased + part.delayed + part.unseen for part in parts)
-        return sum(max(0, backlog - allowance) for backlog in backlogs)
+        return sum(max(0, unacknowledged_messages(part) - allowance) for part in parts)
+
+    async def ready(self) -> int:
+        return sum(map(ready_messages, await self._queue_counts(self.group)))
 
     async def finished(self) -> int:
         """Count the records that the group has finished."""

@@ -28,7 +28,7 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, NodeTarget, unary
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.monitoring.plans import exchanges, groups, nodes, policies, queues, topics
+from raftmq.node.monitoring.plans import deletions, exchanges, groups, nodes, policies, queues, topics
 from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated_error
 from raftmq.v1 import plans_pb2
 
@@ -43,8 +43,9 @@ _ID = re.compile(r"([0-9]{1,9})-[0-9a-f]{12}")
 MAKERS: Mapping[str, Callable[[PlanContext, Any], Awaitable[Draft]]] = {
     maker.__name__: maker
     for maker in (
-        topics.create_topic, topics.alter_topic, topics.delete_topic,
-        queues.create_queue_group, queues.alter_queue_group, queues.delete_queue_group, queues.close_breaker,
+        topics.create_topic, topics.alter_topic,
+        deletions.delete_topic, deletions.delete_queue_group, deletions.delete_queue,
+        queues.create_queue_group, queues.alter_queue_group, queues.close_breaker,
         queues.purge, queues.redrive, queues.drop, queues.move_back,
         groups.reset_offsets, groups.delete_consumer_group, groups.abort_transaction,
         policies.set_policy, policies.delete_policy,
@@ -170,6 +171,8 @@ async def _execute_plan(draft: Draft, planning: PlanContext) -> str | RaftmqErro
         await _authorize_and_revalidate(draft, planning)
         for request in draft.requests:
             answers.append(await planning.change(draft.method, request))  # noqa: PERF401  they count after an error
+        if draft.follow_up is not None:
+            await draft.follow_up(planning)
         return draft.outcome if isinstance(draft.outcome, str) else draft.outcome(answers)
     except UnexpectedVersion as error:
         return outdated_error(error.message)

@@ -1,4 +1,4 @@
-"""Builds plans (previews that can then be applied) for creating, altering and deleting topics."""
+"""Builds plans (previews that can then be applied) for creating and altering topics."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.common import rpc_methods
-from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.virtual_hosts import written_name
 from raftmq.errors import InvalidArgument
 from raftmq.health.assessment import count
 from raftmq.node.monitoring.plans import removals
@@ -54,7 +54,7 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
     await planning.authorize(rpc_methods.ALTER_TOPIC, request)
     if not values and not change.partitions:
         raise InvalidArgument("nothing would change: specify a setting or a higher partition count", field="settings")
-    topic = await _describe_topic(planning, change.name)
+    topic = await describe_topic(planning, change.name)
     before = TopicSettings(**TOPIC_SETTINGS.explicit_values(topic, strict=False))  # type: ignore[arg-type]
     request.expected_version = topic.version
     await planning.validate(rpc_methods.ALTER_TOPIC, request)
@@ -68,59 +68,34 @@ async def alter_topic(planning: PlanContext, change: plans_pb2.TopicChange) -> D
         if replace(before, **values).compacts:
             lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
-        f"Topic {topic.name} will be changed without interrupting its clients.",
+        f"Topic {written_name(topic.name)} will be changed without interrupting its clients.",
         rpc_methods.ALTER_TOPIC,
         [request],
         "Saved the settings.",
         command(
-            "topic alter", change.name, *TOPIC_SETTINGS.format_assignments(values), partitions=change.partitions or None
+            "topic alter",
+            written_name(change.name),
+            *TOPIC_SETTINGS.format_assignments(values),
+            partitions=change.partitions or None,
         ),
         [*lines, *removed.warnings],
         bool(removed.warnings),
-        _topic_unchanged_check(topic),
+        topic_unchanged_check(topic),
         removed.records,
     )
 
 
-async def delete_topic(planning: PlanContext, name: str) -> Draft:
-    request = admin_pb2.DeleteTopicRequest(name=name)
-    await planning.authorize(rpc_methods.DELETE_TOPIC, request)
-    topic = await _describe_topic(planning, name)
-    asked = broker_pb2.ListOffsetsRequest(topic=name, as_far_as_known=True)
-    bounds = (await planning.read_as_node(rpc_methods.LIST_OFFSETS, asked)).partitions
-    records = sum(part.high_watermark - part.log_start_offset for part in bounds)
-    groups = sorted(
-        group.name
-        for group in planning.view.image.queue_groups.values()
-        if group.topic_id == topic.topic_id and planning.visibility_filter(Resource.GROUP, group.name)
-    )
-    return Draft(
-        f"Topic {name} and all its records will be deleted permanently.",
-        rpc_methods.DELETE_TOPIC,
-        [request],
-        f"Deleted topic {name}.",
-        command("topic delete", name),
-        [
-            f"It has {count(records, 'record')} now, in {count(len(bounds), 'partition')}"
-            + (" that respond." if len(bounds) < len(topic.partitions) else "."),
-            *([f"Its queue groups will be deleted too: {', '.join(groups)}."] if groups else []),
-        ],
-        loses_data=True,
-        guard=_topic_unchanged_check(topic),
-    )
-
-
-async def _describe_topic(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
+async def describe_topic(planning: PlanContext, name: str) -> broker_pb2.TopicInfo:
     answer = await planning.read_as_node(rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=name))
     topic: broker_pb2.TopicInfo = answer.topic
     return topic
 
 
-def _topic_unchanged_check(topic: broker_pb2.TopicInfo) -> Any:
+def topic_unchanged_check(topic: broker_pb2.TopicInfo) -> Any:
     name = topic.name
 
     async def look(planning: PlanContext) -> tuple[int, int]:
-        now = await _describe_topic(planning, name)
+        now = await describe_topic(planning, name)
         return now.topic_id, now.version
 
     return unchanged_check(look, (topic.topic_id, topic.version), f"topic {name} was altered, or recreated")

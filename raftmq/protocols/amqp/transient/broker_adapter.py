@@ -28,6 +28,7 @@ from raftmq.protocols.amqp.queues.x_death import mark_history_untrusted
 from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.topology import Topology
 from raftmq.protocols.amqp.transient.cluster_registry import split_destination
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.wire.errors import AmqpError
@@ -38,16 +39,20 @@ from raftmq.v1 import types_pb2
 class TransientQueueBridge:
     """Looks up, routes to and publishes to the transient queues of all nodes."""
 
-    def __init__(self, context: AmqpContext, queues: Queues, routes: Routes) -> None:
+    def __init__(self, context: AmqpContext, queues: Queues, routes: Routes, topology: Topology) -> None:
         self._context = context
         self._queues = queues
         self._routes = routes
+        self._topology = topology
 
     async def exists(self, name: str, amqp_settings: str) -> bool:
         queue = await self._queues.find(name, is_expected=False)
         if queue is None or name in self._context.cluster.image.topics:
             return False
         return not (self._queues.is_unstored(name) and queue.declared.label == amqp_settings)
+
+    async def delete_unbound_exchanges(self, exchanges: Sequence[str]) -> None:
+        await self._topology.delete_unbound_exchanges(exchanges)
 
     def route(self, exchange: str, routing_key: str, headers: Headers) -> tuple[Route, Sequence[str]]:
         route = self._routes.router().route(exchange, routing_key, headers)
