@@ -60,7 +60,7 @@ def basic(name: str, password: str) -> str:
 
 def test_cli_authenticates_with_a_certificate_or_a_password_file(home: Home) -> None:
     assert home.done("whoami") == "admin\n"
-    assert json.loads(home.done("user", "list", "--json")) == [{"user": "billing"}]
+    assert json.loads(home.done("user", "list", "--json")) == [{"user": "billing", "role": "user"}]
     (home.folder / "password").write_text(f"{PASSWORD}\n")
     as_billing = {"RAFTMQ_USER": "billing", "RAFTMQ_PASSWORD_FILE": "password"}
     assert json.loads(home.done("whoami", "--json", **as_billing)) == {"user": "billing"}

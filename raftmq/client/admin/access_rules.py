@@ -256,6 +256,12 @@ class Users(AdminApiBase):
         response = await self._read(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest(), timeout_ms)
         return tuple(user.name for user in response.users)
 
+    async def roles(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> dict[str, str]:
+        """Return "administrator" or "user" for each name that `list` returns. An administrator may change users and
+        ACLs."""
+        response = await self._read(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest(), timeout_ms)
+        return {user.name: "administrator" if user.is_administrator else "user" for user in response.users}
+
     async def who_am_i(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> str:
         """Return the user name or certificate name that this client is authenticated as, or "" if it is anonymous."""
         response = await self._read(rpc_methods.WHO_AM_I, access_pb2.WhoAmIRequest(), timeout_ms)

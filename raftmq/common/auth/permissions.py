@@ -74,6 +74,10 @@ class Permissions:
             decision = self._decisions[key] = self._compute_allowed_operations(rules, caller, resource, name)
         return decision
 
+    def is_administrator(self, caller: Caller) -> bool:
+        """Return whether `caller` may change users and ACLs, and so can obtain any permission."""
+        return bool(self._compute_allowed_operations(self._rules(), caller, Resource.CLUSTER, "") & Operation.WRITE)
+
     def was_recently_visible(self, caller: Caller, resource: Resource, name: str) -> bool:
         """Return whether `caller` already knows that the resource exists, because it was recently allowed to describe
         it.
@@ -97,7 +101,7 @@ class Permissions:
             rule.resource is resource
             and rule.allow & operation
             and (vhost is None or rule.applies_to_vhost(vhost.prefix))
-            for rule in self._rules_of(caller)
+            for rule in self.rules_of(caller)
         )
 
     def may_use_vhost(self, caller: Caller, vhost: VirtualHost) -> bool:
@@ -107,9 +111,10 @@ class Permissions:
         """
         if not vhost.prefix or caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True
-        return any(rule.allow and rule.applies_to_vhost(vhost.prefix) for rule in self._rules_of(caller))
+        return any(rule.allow and rule.applies_to_vhost(vhost.prefix) for rule in self.rules_of(caller))
 
-    def _rules_of(self, caller: Caller) -> Iterator[Rule]:
+    def rules_of(self, caller: Caller) -> Iterator[Rule]:
+        """Yield the rules for the caller's name, for all users, and for the caller's groups."""
         users = (*map(self._rules().get, (caller.name, EVERYONE)), *caller.group_rules)
         return (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
 

@@ -17,6 +17,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.access_keys import derive_secret, new_key_id
 from raftmq.common.auth.acl_rules import BASIC_RESOURCES, EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.common.auth.authentication import Authenticator, LoginResult
+from raftmq.common.auth.principals import Caller
 from raftmq.common.auth.scram import MECHANISMS, Verifier
 from raftmq.common.auth.sessions import BY_CERTIFICATE, SessionKind
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount
@@ -193,9 +194,15 @@ class AccessService:
         self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.catch_up(context)
+        authorizer = self._authorizer
         user_table = self._view.image.users
         users = [
-            access_pb2.User(name=name, scram_credentials=_scram_credentials(user_table, name))
+            access_pb2.User(
+                name=name,
+                scram_credentials=_scram_credentials(user_table, name),
+                is_administrator=authorizer is not None and authorizer.permissions.is_administrator(Caller.user(name)),
+                has_password=name in user_table.by_name,
+            )
             for name in user_table.names()
         ]
         for user in users:

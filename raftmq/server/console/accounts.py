@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import defaultdict
 
 from raftmq.common.auth.acl_rules import Operation, Resource
@@ -13,6 +14,7 @@ from raftmq.config.token_issuers import RoleGrant
 
 _LIST_PAGES = {Resource.TOPIC: "/topics", Resource.EXCHANGE: "/exchanges", Resource.GROUP: "/groups"}
 """The pages that show a user only what they may see, in order of preference."""
+_CHANGES = Operation.WRITE | Operation.CREATE | Operation.ALTER | Operation.DELETE
 
 
 class AccountDescriber:
@@ -27,7 +29,9 @@ class AccountDescriber:
     def describe(self, caller: Caller, permissions: Permissions) -> dict[str, object]:
         groups = sorted(caller.groups, key=lambda group: group.name)
         return {
-            "isAdministrator": caller.name in permissions.administrators,
+            "isAdministrator": permissions.is_administrator(caller),
+            "isReadOnly": not any(permissions.is_allowed_on_any(caller, kind, _CHANGES) for kind in Resource),
+            "rulesDigest": zlib.crc32(repr(list(permissions.rules_of(caller))).encode()),
             "grants": [grant.model_dump() for group in groups for grant in self._grants_by_group[group.id]],
             "startPage": _start_page(caller, permissions),
             "contact": self._administrator_contact,

@@ -55,10 +55,10 @@ class Logins:
         name = self._session_cookie_name(request)
         try:
             caller = await authenticate_request(request, self._node_parts)
-            is_over = False
-        except Unauthenticated:
+            rejection = None
+        except Unauthenticated as error:
             caller = caller_from_certificate(request)
-            is_over = True
+            rejection = error.message
         needs_login = self._node_parts.config.cluster.permissions is not None
         is_known = caller.kind is CallerKind.USER
         cluster = self._node_parts.config.cluster.cluster
@@ -66,6 +66,7 @@ class Logins:
         fields = {
             "user": caller.name,
             "needsLogin": is_outside,
+            **({"endReason": rejection} if rejection else {}),
             "cluster": cluster,
             "providers": [
                 {"issuer": provider.issuer, "name": provider.name} for provider in self._openid_providers.values()
@@ -73,7 +74,7 @@ class Logins:
             **({} if is_outside else {**self._nodes(), "account": self._describe_account(caller)}),
         }
         response = web.json_response(fields, headers=NO_STORE)
-        if is_over:
+        if rejection is not None:
             _delete_cookie(response, name, request)
         return response
 

@@ -85,12 +85,17 @@ async def delete(target: Target, user: UserArgument, as_json: JsonOption = False
 @app.command("list")
 @client_command
 async def list_users(target: Target, as_json: JsonOption = False) -> None:
-    """List all users."""
+    """List all users. An administrator may change users and ACLs."""
     async with target.lookup_client() as client:
-        users = await client.users.list()
+        roles = await client.users.roles()
     nothing = "no users: 'raftmq user add USER' adds one"
     output.show_list(
-        users, ("user",), lambda user: (user,), as_json=as_json, nothing=nothing, document=lambda user: {"user": user}
+        list(roles),
+        ("user", "role"),
+        lambda user: (user, roles[user]),
+        as_json=as_json,
+        nothing=nothing,
+        document=lambda user: {"user": user, "role": roles[user]},
     )
 
 
