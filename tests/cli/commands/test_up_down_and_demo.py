@@ -62,6 +62,17 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
     assert "node 2 is not running" in (await raftmq_command("down", "--node", "2")).err
 
 
+async def test_up_says_how_to_log_in_to_a_secured_console(raftmq_command: Command, cluster_file: Path) -> None:
+    text = await asyncio.to_thread(cluster_file.read_text)
+    await asyncio.to_thread(cluster_file.write_text, text + "tls: {}\npermissions: {administrators: [admin]}\n")
+    assert (await raftmq_command("certs", "create")).code == 0
+    try:
+        up = await raftmq_command("up", "--detach")
+    finally:
+        await raftmq_command("down")
+    assert "'raftmq user add NAME'" in " ".join(up.err.split())
+
+
 async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_needs_repair(
     raftmq_command: Command, cluster_file: Path
 ) -> None:

@@ -129,6 +129,7 @@ def offer_to_create_config(file: Path) -> None:
     output.print_notice(f"wrote {file}; the nodes keep their data in {Path.cwd() / DATA}")
 
 
+FIRST_LOGIN = "To log in, create a user with 'raftmq user add NAME' and 'raftmq acl grant NAME administrator'"
 PROGRAMS = (
     "Each application needs a certificate and ACLs: 'raftmq certs client NAME', and for example "
     "'raftmq acl grant NAME producer --topic TOPIC'"
@@ -159,10 +160,8 @@ def _print_next_steps(file: Path, layout: Layout, made: ClusterConfig) -> None:
             "has full access"
         )
         output.print_notice(PROGRAMS)
-        output.print_notice(
-            f"The console is at https://{Address(made.nodes[0].host, made.nodes[0].http_port)}. To log in, create a "
-            "user with 'raftmq user add NAME' and 'raftmq acl grant NAME administrator'"
-        )
+        console = Address(made.nodes[0].host, made.nodes[0].http_port)
+        output.print_notice(f"The console is at https://{console}. {FIRST_LOGIN}")
     else:
         output.print_notice(
             "Nothing is encrypted, and anyone who can reach the nodes' ports can read and change everything: restrict "

@@ -18,6 +18,7 @@ import raftmq
 from raftmq.cli import output, status_formatting
 from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, certificates, exit_on_error, run
 from raftmq.cli.commands.nodes import init
+from raftmq.cli.commands.nodes.init import FIRST_LOGIN
 from raftmq.cli.commands.operations.cluster import take_snapshot
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
@@ -164,6 +165,8 @@ def _show_console_address(cluster: LocalCluster) -> None:
     for node in map(cluster.config.node, sorted(cluster.running)):
         if node.serves_console:
             output.print_notice(f"the web console is at {scheme}://{Address(node.entry.host, node.entry.http_port)}")
+            if cluster.config.permissions is not None:
+                output.print_notice(FIRST_LOGIN)
             return
 
 
