@@ -200,6 +200,11 @@ async def test_group_and_connection_listings_show_a_classic_kafka_consumers_part
     try:
         await asyncio.to_thread(read_all, consumer)
         group = await api("Groups.DescribeConsumerGroup", group="stats")
+
+        async def has_member() -> bool:
+            return ("stats",) in [one.groups for one in (await client.connections.list(protocol="kafka")).connections]
+
+        await until(has_member)
         listed = (await client.connections.list(topic="clicks")).connections
         await client.connections.close(listed[0].id)
 

@@ -57,6 +57,8 @@ class ConnectionDescription:
     consumers: tuple[ConsumerDescription, ...]
     """At most 100 consumers, starting with the one that has the oldest unacknowledged message."""
     consumer_count: int
+    groups: tuple[str, ...] = ()
+    """The consumer groups whose heartbeats it has carried lately. A member may fetch through other connections."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,6 +44,7 @@ _log = structlog.get_logger(__name__)
 
 PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 CONSUMERS_LISTED = 100
+GROUPS_MAX = 100
 CLIENT_NAME_MAX = 200
 REASON_BYTES_MAX = 200
 ROWS_PER_TURN = 200
@@ -132,9 +133,10 @@ class ConnectionService:
             consumers = [state for state in activity.consumers() if is_wanted(state)]
             if consumers or not (request.topic or request.group):
                 row = self._connection_to_proto(activity, consumers)
+                row.groups.extend(sorted(name for name in activity.groups() if sees(Resource.GROUP, name))[:GROUPS_MAX])
                 if request.include_channels:
                     row.channels.extend(self._channel_to_proto(channel, is_wanted) for channel in activity.channels())
-                names = [row.id, row.address, row.user, row.client_name]
+                names = [row.id, row.address, row.user, row.client_name, *row.groups]
                 names += [consumer.queue_name or consumer.topic for consumer in row.consumers]
                 if any(text in name.lower() for name in names):
                     response.connections.append(row)

@@ -79,6 +79,8 @@ def close(
 
 def _connection_row(connection: ConnectionDescription) -> tuple[object, ...]:
     consumed = list(dict.fromkeys(map(_format_consumer_source, connection.consumers)))
+    named = {consumer.group for consumer in connection.consumers}
+    consumed += [f"group {group}" for group in connection.groups if group not in named]
     more = f" and {len(consumed) - CONSUMERS_SHOWN} more" * (len(consumed) > CONSUMERS_SHOWN)
     return (
         connection.id,

@@ -182,6 +182,12 @@ class ClientActivity:
                 read = source._replace(topic=response.next.topic, partition=response.next.partition)
                 self._consumed_sources.setdefault(read, _SourceUsage(0.0)).last_s = self.now()
 
+    def note_heartbeat(self, group: str) -> None:
+        """Record a group member's heartbeat that was handled without a call of the Groups service."""
+        source = self.begin(groups_pb2.HeartbeatRequest(group=group))
+        self.note_response(source, None)
+        self.end(source)
+
     def begin_fetch(self, sources: Sequence[ConsumedSource]) -> None:
         """Record that a request for many partitions is in flight until ``end_fetch``. The client must be allowed to
         read them, and only one such request may be in flight.
@@ -223,6 +229,14 @@ class ClientActivity:
     def is_consuming(self) -> bool:
         return bool(self._consumed_sources or self._in_flight_fetch_sources)
 
+    def groups(self) -> set[str]:
+        """Return the consumer groups in which the client has recently been a member."""
+        return {
+            source.group
+            for source, use in self._consumed_sources.items()
+            if source.group and source.worker is None and use.last_s
+        }
+
     def channels(self) -> Iterator[ChannelState]:
         """Yield the connection's channels. Only AMQP has any."""
         return iter(())
@@ -251,7 +265,7 @@ def _consumed_source_of(request: Any) -> ConsumedSource | None:
             return None
         request = request.subscription
         kind = type(request)
-    if kind is groups_pb2.PollRequest:
+    if kind is groups_pb2.PollRequest or kind is groups_pb2.HeartbeatRequest:
         return ConsumedSource("", request.group, None, None)  # only the response names a topic
     if kind is queue_pb2.ReceiveRequest:
         partition = request.partition if request.HasField("partition") else None

@@ -321,6 +321,8 @@ class ClassicGroupHandlers:
                 await self._coordinators.wait_for_election(name)
             group = self.group(name)
             group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _loop_time())
+            if session.activity is not None:
+                session.activity.note_heartbeat(name)
         except (GroupError, RaftmqError) as error:
             code = coordinator_error_code(error)
             if code is not ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
