@@ -80,6 +80,9 @@ async def test_console_offers_no_publishing_on_a_mirrored_topic(page: Page, api:
     await page.goto("/#/topics/ledger")
     await expect(page.get_by_text("No records have been mirrored yet")).to_be_visible()
     await expect(page.get_by_text("Publish a record")).to_have_count(0)
+    await Visitor(page).follow("Mirror")
+    await expect(page.locator(".facts")).to_contain_text("Sourceanother cluster")
+    await expect(page.get_by_role("table", name="Mirrored partitions")).to_contain_text("Never")
 
 
 async def test_console_creates_and_deletes_users_and_acls(page: Page, api: Api) -> None:

@@ -289,7 +289,6 @@ async def test_console_accepts_only_the_right_password_and_logout_shows_the_logi
         await page.get_by_role("alert").wait_for()
         await user.fill("Password", PASSWORD)
         await page.keyboard.press("Enter")
-        await page.get_by_role("button", name="Drain …").click()
-        await user.reads("billing may not alter the cluster")
+        await expect(page.get_by_role("button", name="Drain …")).to_be_disabled()
         await page.get_by_role("button", name="Log out").click()
         await page.get_by_label("Password").wait_for()

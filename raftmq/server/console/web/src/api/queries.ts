@@ -31,7 +31,7 @@ export function useApi<M extends Method>(method: M, request: Request<M>, options
   return useQuery({
     queryKey: [method, request],
     queryFn: ({ signal }) => call(method, request, signal),
-    // Stop polling after a permission error, because each one is written to the audit log.
+    // Stop polling after a permission error, because each one is written to the audit log. See `fetchSession`.
     refetchInterval: ({ state: { error } }) =>
       !(error instanceof ApiError && error.status === 403) && (every * 1000 || false),
     refetchOnWindowFocus: every > 0,
@@ -60,6 +60,10 @@ export interface Grant {
 
 export interface Account {
   isAdministrator: boolean;
+  /** Whether no ACL allows this user to change anything. */
+  isReadOnly?: boolean;
+  /** A number that changes with the user's ACLs. */
+  rulesDigest?: number;
   grants: Grant[];
   /** The first page that has something for this user. It is "/" if they may describe the cluster. */
   startPage: string;
@@ -70,6 +74,8 @@ export interface Account {
 export interface Session {
   user: string;
   needsLogin: boolean;
+  /** Why the previous session has ended, unless the user has logged out. */
+  endReason?: string;
   cluster: string;
   /** The OpenID providers. A node of an earlier release omits them. */
   providers?: { issuer: string; name: string }[];
@@ -79,11 +85,28 @@ export interface Session {
   others?: { node: number; host: string; port: number }[];
 }
 
+async function fetchSession(signal: AbortSignal): Promise<Session> {
+  const before = queries.getQueryData<Session>(["session"]);
+  const session = await post<Session>("session", {}, signal, 4000);
+  if (before?.account && session.account && before.account.rulesDigest !== session.account.rulesDigest) {
+    void queries.invalidateQueries({ predicate: ({ queryKey }) => queryKey[0] !== "session" });
+  }
+  if (!session.needsLogin) return session;
+  // The node gives the reason only once, and a browser does not send an expired cookie at all.
+  const earlier =
+    before?.needsLogin === false
+      ? "the session has ended: it has expired, or you have logged out in another tab"
+      : before?.endReason;
+  return { ...session, endReason: session.endReason ?? earlier };
+}
+
+export const useIsReadOnly = () => Boolean(useSession().data?.account?.isReadOnly);
+
 /** Return the current user. This request is cheap, so it also serves to detect that the node is down. */
 export function useSession() {
   return useQuery({
     queryKey: ["session"],
-    queryFn: ({ signal }) => post<Session>("session", {}, signal, 4000),
+    queryFn: ({ signal }) => fetchSession(signal),
     refetchInterval: 4000,
     staleTime: 3000,
   });

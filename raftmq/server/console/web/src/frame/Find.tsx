@@ -7,7 +7,7 @@ import { useMatch, useNavigate } from "react-router";
 import { call } from "../api/client";
 import { queries } from "../api/queries";
 import { useDebounced } from "../parts/Fields";
-import { declared } from "../text/names";
+import { declared, escaped, unescaped } from "../text/names";
 import { paths, positionOf } from "../text/paths";
 
 interface Result {
@@ -34,15 +34,15 @@ async function named(text: string): Promise<Result[]> {
     ),
     call("Monitoring.ListQueueActivity", wanted).then(({ queues }) =>
       queues.map(({ topic, group, declaredName }) => ({
-        kind: `queue of ${topic}`,
+        kind: `queue of ${unescaped(topic)}`,
         name: declared(topic, declaredName) || group,
         to: paths.queue(topic, group),
       })),
     ),
     call("Exchanges.ListExchanges", {}).then(({ exchanges }) =>
       exchanges
-        .filter(({ name }) => name.toLowerCase().includes(text.toLowerCase()))
-        .map(({ name }) => ({ kind: "exchange", name, to: paths.exchange(name) })),
+        .filter(({ name }) => unescaped(name).toLowerCase().includes(text.toLowerCase()))
+        .map(({ name }) => ({ kind: "exchange", name: unescaped(name), to: paths.exchange(name) })),
     ),
   ]);
   const exactFirst = (one: Result, other: Result) => Number(other.name === text) - Number(one.name === text);
@@ -61,9 +61,11 @@ function resultsOf(text: string, found: Result[], topic?: string): Result[] {
   const inTopic = topic && `${paths.topic(topic)}?${new URLSearchParams({ by: "key", key: text })}`;
   return [
     ...(node ? [{ kind: "node", name: `Node ${node}`, to: paths.node(node) }] : []),
-    ...(position ? [{ kind: "record", name: text, to: paths.record(of, position.partition, position.offset) }] : []),
+    ...(position
+      ? [{ kind: "record", name: text, to: paths.record(escaped(of), position.partition, position.offset) }]
+      : []),
     ...found,
-    ...(inTopic ? [{ kind: `key in ${topic}`, name: text, to: inTopic }] : []),
+    ...(inTopic ? [{ kind: `key in ${unescaped(topic)}`, name: text, to: inTopic }] : []),
     { kind: "key in any topic", name: text, to: paths.key(text) },
   ];
 }

@@ -2,6 +2,7 @@
 
 import { useEffect, useRef } from "react";
 import { Navigate, Outlet, ScrollRestoration, useLocation } from "react-router";
+import { ApiError } from "../api/client";
 import { type Session, useSession } from "../api/queries";
 import { dismiss } from "../parts/Confirmation";
 import { Failure } from "../parts/Loaded";
@@ -59,7 +60,11 @@ function NodeDownBanner({ session, error, since }: { session: Session; error: Er
     `${location.protocol}//${host.includes(":") ? `[${host}]` : host}:${port}/#${pathname}${search}`;
   return (
     <div className="node-down" role="alert">
-      <b className="sentence">{error.message}</b>
+      <b className="sentence">
+        {error instanceof ApiError && error.status === 0
+          ? `Node ${session.node}, which serves this page, is not responding.`
+          : error.message}
+      </b>
       <span>Showing data from {clock(since)}.</span>
       {session.others?.map(({ node, host, port }) => (
         <a key={node} href={address(host, port)}>

@@ -7,7 +7,7 @@ import { Input, useFields } from "../parts/Fields";
 import { Failure } from "../parts/Loaded";
 import { loginFailure, setLoginDetails, startLogin } from "./openid";
 
-export function Login({ session: { cluster, providers = [] } }: { session: Session }) {
+export function Login({ session: { cluster, providers = [], endReason } }: { session: Session }) {
   const failure = loginFailure.useValue();
   const [values, field] = useFields({ user: "", password: "" });
   const login = useMutation({
@@ -37,6 +37,7 @@ export function Login({ session: { cluster, providers = [] } }: { session: Sessi
         <h1 className="brand">
           <b>raftmq</b> <span>{cluster}</span>
         </h1>
+        {endReason && !failure && <p className="note sentence">{endReason}.</p>}
         {providers.map(({ issuer, name }) => (
           <button
             key={issuer}

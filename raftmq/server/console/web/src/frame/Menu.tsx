@@ -5,10 +5,9 @@ import { useState } from "react";
 import { Link, NavLink } from "react-router";
 import { post } from "../api/client";
 import { queries, type Session, useApi } from "../api/queries";
-import { showToast } from "../parts/Toast";
 import { mayOpen } from "./access";
 import { Find } from "./Find";
-import { setLoggedOut, setLoginDetails } from "./openid";
+import { loginFailure, setLoggedOut, setLoginDetails } from "./openid";
 import { setTheme, useScheme } from "./theme";
 
 const PAGES = [
@@ -27,20 +26,27 @@ const PAGES = [
   ["/access", "Users and ACLs", "M6 11h12v9H6zM8.5 11V8a3.5 3.5 0 0 1 7 0v3"],
 ] as const;
 
+/** End the session. Throws if the browser may still be logged in. */
+async function logOut(): Promise<void> {
+  setLoggedOut(true);
+  try {
+    await post("logout", {});
+  } catch (error) {
+    // The node may have deleted the cookie although it could not revoke the session.
+    const session = await post<Session>("session", {}, undefined, 4000).catch(() => undefined);
+    if (!session?.needsLogin) throw error;
+    loginFailure.set(error as Error);
+  }
+  setLoginDetails(null);
+  await queries.resetQueries();
+}
+
 export function Menu({ session }: { session: Session }) {
   const [isOpen, setOpen] = useState(false);
   const { data, error } = useApi("Monitoring.ListConcerns", {}, { every: 30, enabled: mayOpen(session, "/") });
   const alerts = error ? undefined : data;
   const other = useScheme() === "dark" ? "light" : "dark";
-  const logout = useMutation({
-    mutationFn: () => post("logout", {}),
-    onMutate: () => {
-      setLoggedOut(true);
-      setLoginDetails(null);
-    },
-    onError: (error) => showToast(error.message),
-    onSettled: () => queries.resetQueries(),
-  });
+  const logout = useMutation({ mutationFn: logOut });
   return (
     <header className={isOpen ? "menu open" : "menu"}>
       <Link className="brand" to="/">
@@ -69,8 +75,8 @@ export function Menu({ session }: { session: Session }) {
             <>
               <Link to="/account" onClick={() => setOpen(false)}>
                 {session.user}
-              </Link>{" "}
-              on{" "}
+              </Link>
+              {session.account?.isReadOnly && " (read-only)"} on{" "}
             </>
           )}
           node {session.node}
@@ -84,6 +90,11 @@ export function Menu({ session }: { session: Session }) {
           </button>
         )}
       </div>
+      {logout.error && (
+        <p className="failure" role="alert">
+          You are still logged in, because the logout failed. Try again when the node responds.
+        </p>
+      )}
     </header>
   );
 }

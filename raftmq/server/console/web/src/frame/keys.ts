@@ -17,7 +17,11 @@ export function onKey(event: KeyboardEvent): void {
   if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof Element)) return;
   if (target.closest("search")) return;
   if (key === "Escape") {
-    (find(".confirmation .cancel") ?? find(".panel:not(.wide-only) .close"))?.click();
+    const cancel = find(".confirmation .cancel");
+    const panel = find(".panel:not(.wide-only)");
+    if (cancel) cancel.click();
+    else if (panel && (!find("form[data-edited]", panel) || confirm("Discard your changes?")))
+      find(".close", panel)?.click();
   } else if (target.closest("input, textarea, select, pre")) {
     return;
   } else if (key === "/") {

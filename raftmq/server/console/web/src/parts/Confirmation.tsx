@@ -3,7 +3,7 @@
 import { useMutation } from "@tanstack/react-query";
 import { type MouseEvent, useEffect, useEffectEvent, useId, useRef } from "react";
 import { ApiError, call, type Request } from "../api/client";
-import { refresh } from "../api/queries";
+import { refresh, useIsReadOnly } from "../api/queries";
 import type { Plan } from "../api/schema";
 import { Command } from "./Command";
 import { Failure } from "./Loaded";
@@ -35,6 +35,8 @@ interface Common {
   label?: string;
   className?: string;
   disabled?: boolean;
+  /** Whether the action needs no permission, so that even a read-only user may take it. */
+  needsNoPermission?: boolean;
   /** Open the confirmation immediately, and again whenever this value changes. */
   autoOpen?: string | false;
   done?: () => void;
@@ -43,6 +45,7 @@ interface Common {
 /** A button with a confirmation. `about` must contain everything that the action depends on. */
 export function ConfirmButton(props: Common & { about: unknown; prepare: () => Promise<Action> }) {
   const { name, label = name, className, disabled, autoOpen, done, about, prepare } = props;
+  const isForbidden = useIsReadOnly() && !props.needsNoPermission;
   const id = useId() + JSON.stringify(about);
   const isOpen = openId.useValue() === id;
   const plan = useMutation({ mutationFn: prepare });
@@ -50,6 +53,7 @@ export function ConfirmButton(props: Common & { about: unknown; prepare: () => P
     mutationFn: (chosen: Action) => chosen.run(),
     onSuccess: (outcome) => {
       dismiss();
+      button.current?.form?.removeAttribute("data-edited");
       showToast(outcome);
       done?.();
     },
@@ -72,7 +76,15 @@ export function ConfirmButton(props: Common & { about: unknown; prepare: () => P
   };
   return (
     <>
-      <button type="submit" ref={button} className={className} disabled={disabled} aria-expanded={isOpen} onClick={ask}>
+      <button
+        type="submit"
+        ref={button}
+        className={className}
+        disabled={disabled || isForbidden}
+        title={isForbidden ? "Your account is read-only." : undefined}
+        aria-expanded={isOpen}
+        onClick={ask}
+      >
         {label} …
       </button>
       {isOpen && plan.isPending && <p className="confirmation plain waiting">Preparing the plan …</p>}

@@ -1,6 +1,7 @@
 // Labelled form fields.
 
 import { type ComponentProps, type ReactNode, useEffect, useEffectEvent, useId, useState } from "react";
+import { headersError } from "../text/bytes";
 import { useUrl } from "./url";
 
 interface Field {
@@ -37,6 +38,22 @@ export function TextArea({ label, set, ...rest }: Field & ComponentProps<"textar
   );
 }
 
+/** A field for headers, one NAME=VALUE per line. Its form is invalid while it has any other line. */
+export function HeadersInput(props: Field & { rows: number }) {
+  const error = headersError(props.value);
+  return (
+    <div>
+      <TextArea
+        placeholder="name=value, one per line"
+        ref={(field) => field?.setCustomValidity(error)}
+        aria-invalid={Boolean(error)}
+        {...props}
+      />
+      {error && <small className="warn">{error}</small>}
+    </div>
+  );
+}
+
 /** A value, or a value and its label. */
 type Choice = string | number | [value: string, text: string];
 
@@ -57,9 +74,17 @@ export function Select({ label, set, choices, ...rest }: Field & { choices: Choi
   );
 }
 
-/** A form that the browser never submits. Its button opens a confirmation instead. */
+/**
+ * A form that the browser never submits. Its button opens a confirmation instead. Esc asks before it discards an edited
+ * form.
+ */
 export const Form = (props: ComponentProps<"form">) => (
-  <form className="stack" onSubmit={(event) => event.preventDefault()} {...props} />
+  <form
+    className="stack"
+    onSubmit={(event) => event.preventDefault()}
+    onInput={({ currentTarget }) => currentTarget.toggleAttribute("data-edited", true)}
+    {...props}
+  />
 );
 
 /** Hold the state of a form. `field("name")` returns the props of one input. */

@@ -2,6 +2,7 @@
 
 import { type ReactNode, useEffect, useId, useRef } from "react";
 import { Link } from "react-router";
+import { useIsReadOnly } from "../api/queries";
 import { useUrl } from "./url";
 
 interface Props {
@@ -40,6 +41,7 @@ export function Panel({ title, closed, isWideOnly = false, isForm = false, child
 /** A form in the side panel. On a narrow screen, `FormOpener` opens it. */
 export function FormPanel({ title, children }: { title: string; children: ReactNode }) {
   const url = useUrl();
+  if (useIsReadOnly()) return null;
   return (
     <Panel title={title} closed={url.changed({ form: undefined })} isWideOnly={!url.get("form")} isForm>
       {children}
@@ -48,8 +50,10 @@ export function FormPanel({ title, children }: { title: string; children: ReactN
 }
 
 export function FormOpener({ children }: { children: string }) {
+  const url = useUrl();
+  if (useIsReadOnly()) return null;
   return (
-    <Link className="button opener" to={useUrl().changed({ form: "open" })} preventScrollReset>
+    <Link className="button opener" to={url.changed({ form: "open" })} preventScrollReset>
       {children}
     </Link>
   );

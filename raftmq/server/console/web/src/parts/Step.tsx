@@ -19,7 +19,8 @@ function equivalentOf(command: string): Equivalent {
     "explain partition": paths.partition(first, Number(second)),
     "explain operation": "/operations",
     "cluster status": "/",
-    "cluster operations": "/operations",
+    "cluster operations":
+      first === "cancel" ? ["Cancel operation", { cancelOperation: { operationId: second } }] : "/operations",
     "cluster transfer-leader": paths.partition(first, Number(rest[0])),
     "cluster drain": ["Drain", { drainNode: { nodeId: Number(first) } }],
     "cluster add-node": second ? undefined : ["Return to service", { addNode: { nodeId: Number(first) } }],

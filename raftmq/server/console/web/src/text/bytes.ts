@@ -52,15 +52,24 @@ export function brief(base64: string | undefined, wholeSize = 0): string {
   return wholeSize > data.length ? `${text}…` : text;
 }
 
-/** Return a value for a JSON export: text if possible, and base64 otherwise. */
-export const portable = (base64?: string) => (base64 === undefined ? null : (asText(decode(base64)) ?? { base64 }));
+/** Return the field of a JSON export: NAME with text if possible, and NAME_base64 otherwise. */
+export function portable(name: string, base64?: string): Record<string, string | null> {
+  const text = base64 === undefined ? null : asText(decode(base64));
+  return base64 !== undefined && text === null ? { [`${name}_base64`]: base64 } : { [name]: text };
+}
 
 /** Return the NAME=VALUE lines of a text field. */
 export const headerLines = (text: string) => text.split("\n").filter((line) => line.trim());
 
+/** Return why `text` is not a list of headers, or "" if it is. The rule is that of the option --header. */
+export function headersError(text: string): string {
+  const invalid = headerLines(text).find((line) => line.indexOf("=") < 1);
+  return invalid === undefined ? "" : `"${invalid.slice(0, 60)}" is not in the form name=value.`;
+}
+
 export function parseHeaders(text: string): Header[] {
   return headerLines(text).map((line) => {
     const [name = "", ...value] = line.split("=");
-    return { name: name.trim(), value: encode(value.join("=")), noValue: false };
+    return { name, value: encode(value.join("=")), noValue: false };
   });
 }

@@ -11,8 +11,12 @@ export const declared = (topic: string, declaredName: string) =>
 
 /** Return a queue's AMQP or SQS name, or else its group and topic. */
 export const queueName = ({ declaredName, group, topic }: { declaredName: string; group: string; topic: string }) =>
-  declared(topic, declaredName) || `${group} (${topic})`;
+  declared(topic, declaredName) || `${group} (${unescaped(topic)})`;
 
 /** Undo the escapes in an AMQP name that is stored as a topic or exchange: "pdf_x3a_render" is "pdf:render". */
 export const unescaped = (name: string) =>
   name.replace(/_x([0-9a-f]{2,5})_/g, (_, code: string) => String.fromCodePoint(Number.parseInt(code, 16)));
+
+/** Return the name under which a queue that the user has typed is stored. This undoes `unescaped`. */
+export const escaped = (name: string) =>
+  name.replace(/[^\w.~-]/gu, (character) => `_x${character.codePointAt(0)?.toString(16)}_`);

@@ -48,8 +48,8 @@ export function clock(time: Amount, precise = false): string {
 }
 
 /** Convert the value of a date and time field to a timestamp of the API. */
-export function timestamp(local: string): string | undefined {
-  const date = new Date(local);
+export function timestamp(local: string, laterMs = 0): string | undefined {
+  const date = new Date(new Date(local).getTime() + laterMs);
   return Number.isNaN(date.getTime()) ? undefined : date.toISOString();
 }
 

@@ -30,7 +30,7 @@ function Details({
   const login = loginDetailsOf(user);
   const groups = login?.groups ?? [...new Set(grants.map((grant) => grant.members_of))];
   const roles = [
-    ...(isAdministrator ? ["administrator, by name in cluster.yml"] : []),
+    ...(isAdministrator && !grants.some(({ role }) => role === "administrator") ? ["administrator"] : []),
     ...grants.map((grant) => `${roleOf(grant)}, as a member of ${grant.members_of}`),
   ];
   return (

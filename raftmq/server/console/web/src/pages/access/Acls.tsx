@@ -1,6 +1,7 @@
 // The list of ACLs, with forms to add and remove them.
 
 import { useState } from "react";
+import { Link } from "react-router";
 import { call } from "../../api/client";
 import { useApi } from "../../api/queries";
 import type { AccessOperation, AccessRule, ResourceKind } from "../../api/schema";
@@ -28,21 +29,30 @@ export function permissionsOf({ resource, name, allow, deny }: AccessRule): stri
 }
 
 export function Acls() {
-  const filter = (useUrl().get("name") ?? "").toLowerCase();
+  const url = useUrl();
+  const [filter, only] = [(url.get("name") ?? "").toLowerCase(), url.get("user")];
   return (
     <>
       <div className="toolbar">
         <Filter name="name" label="Filter" />
+        {only !== undefined && (
+          <p>
+            Only the ACLs of {only}. <Link to={url.changed({ user: undefined })}>Show all</Link>
+          </p>
+        )}
         <FormOpener>New ACL</FormOpener>
       </div>
       <Loaded query={useApi("Access.ListRules", { includeBindings: true }, { every: 15 })}>
         {({ rules, areEnforced, administrators }) => {
-          const matching = rules.filter(({ user, name }) => `${user} ${name}`.toLowerCase().includes(filter));
+          const matching = rules
+            .filter(({ user, name }) => (only ?? user) === user && `${user} ${name}`.toLowerCase().includes(filter))
+            .flatMap(byEffect);
           return (
             <div className="stack">
               {areEnforced ? (
                 <p className="soft">
-                  Anything that no ACL allows is denied, except to the administrators: {administrators.join(", ")}.
+                  Anything that no ACL allows is denied, except to the administrators in cluster.yml:{" "}
+                  {administrators.join(", ")}.
                 </p>
               ) : (
                 <p className="note">ACLs are not enforced, because cluster.yml has no "permissions" section.</p>
@@ -50,11 +60,14 @@ export function Acls() {
               {matching.length > 0 ? (
                 <ul className="alerts acls" aria-label="ACLs">
                   {matching.slice(0, SHOWN).map((rule) => (
-                    <Rule key={JSON.stringify([rule.user, rule.resource, rule.name])} rule={rule} />
+                    <Rule
+                      key={JSON.stringify([rule.user, rule.resource, rule.name, rule.deny.length > 0])}
+                      rule={rule}
+                    />
                   ))}
                 </ul>
               ) : (
-                <Empty title={filter ? "No ACL matches the filter" : "No ACLs yet"} />
+                <Empty title={filter || only ? "No ACL matches the filter" : "No ACLs yet"} />
               )}
               {matching.length > SHOWN && (
                 <p className="soft">Not shown: {count(matching.length - SHOWN, "more ACL")}. Use the filter.</p>
@@ -70,28 +83,45 @@ export function Acls() {
   );
 }
 
+/** Split a rule into what it allows and what it denies, so that taking access away never grants any. */
+const byEffect = (rule: AccessRule) =>
+  [
+    { ...rule, deny: [] },
+    { ...rule, allow: [] },
+  ].filter(({ allow, deny }) => allow.length || deny.length);
+
 function Rule({ rule }: { rule: AccessRule }) {
-  // Permissions and denials are removed separately, so that taking access away never grants any.
-  const remove = (part: AccessRule, effect: string) => async (): Promise<Action> => ({
-    summary: `This ACL of ${userOf(rule)} will be removed: ${permissionsOf(part)}.`,
-    details: [effect],
+  const isDenial = rule.deny.length > 0;
+  const kind = word(rule.resource, "RESOURCE_KIND_");
+  const operations = listed([...rule.allow, ...rule.deny]).replaceAll(" ", "");
+  const prepare = async (): Promise<Action> => ({
+    summary: `This ACL of ${userOf(rule)} will be removed: ${permissionsOf(rule)}.`,
+    details: [
+      isDenial
+        ? "Other ACLs may then allow these operations."
+        : "Streams and long polls that are no longer allowed will end.",
+    ],
     losesData: false,
-    command: "",
+    command: raftmq(
+      "acl revoke",
+      rule.user,
+      operations,
+      `--${kind}`,
+      kind !== "cluster" && rule.name,
+      isDenial && "--denied",
+    ),
     run: async () => {
-      await call("Access.RemoveRules", { rules: [part] });
+      await call("Access.RemoveRules", { rules: [rule] });
       return "Removed the ACL.";
     },
   });
-  const revoke = remove({ ...rule, deny: [] }, "Streams and long polls that are no longer allowed will end.");
-  const lift = remove({ ...rule, allow: [] }, "Other ACLs may then allow these operations.");
   return (
     <li className="actions">
       <div className="what">
         <b>{userOf(rule)}</b>
         <p>{permissionsOf(rule)}</p>
       </div>
-      {rule.allow.length > 0 && <ConfirmButton name="Remove" className="quiet" about={rule} prepare={revoke} />}
-      {rule.deny.length > 0 && <ConfirmButton name="Remove denial" className="quiet" about={rule} prepare={lift} />}
+      <ConfirmButton name="Remove" className="quiet" about={rule} prepare={prepare} />
     </li>
   );
 }

@@ -3,7 +3,8 @@
 import { useState } from "react";
 import { Link } from "react-router";
 import { call } from "../../api/client";
-import { useApi } from "../../api/queries";
+import { useApi, useSession } from "../../api/queries";
+import type { User } from "../../api/schema";
 import { type Action, ConfirmButton } from "../../parts/Confirmation";
 import { Filter, Form, Input } from "../../parts/Fields";
 import { Loaded } from "../../parts/Loaded";
@@ -18,11 +19,7 @@ import { verifiersOf } from "./scram";
 const SHOWN = 200;
 const PASSWORD_LENGTH_MIN = 8;
 
-interface Row {
-  name: string;
-  rules: number;
-  isAdministrator: boolean;
-}
+type Row = User & { rules: number };
 
 const COLUMNS: Column<Row>[] = [
   { name: "User", className: "fill", cell: (row) => row.name, sort: (row) => row.name },
@@ -30,7 +27,7 @@ const COLUMNS: Column<Row>[] = [
   {
     name: "ACLs",
     className: "n",
-    cell: ({ name, rules }) => <Link to={`/access/acls?${new URLSearchParams({ name })}`}>{number(rules)}</Link>,
+    cell: ({ name, rules }) => <Link to={`/access/acls?${new URLSearchParams({ user: name })}`}>{number(rules)}</Link>,
     sort: (row) => row.rules,
   },
 ];
@@ -39,6 +36,8 @@ export function Users() {
   const url = useUrl();
   const [filter, open] = [url.get("name") ?? "", url.get("open")];
   const acls = useApi("Access.ListRules", { includeBindings: true }, { every: 15 }).data;
+  const query = useApi("Access.ListUsers", {}, { every: 15 });
+  const opened = query.data?.users.find(({ name }) => name === open);
   return (
     <>
       {acls && !acls.areEnforced && (
@@ -50,13 +49,12 @@ export function Users() {
         <Filter name="name" label="Filter" />
         {!open && <FormOpener>New user</FormOpener>}
       </div>
-      <Loaded query={useApi("Access.ListUsers", {}, { every: 15 })}>
+      <Loaded query={query}>
         {({ users }) => {
           const matching = users.filter(({ name }) => name.toLowerCase().includes(filter.toLowerCase()));
-          const rows = matching.slice(0, SHOWN).map(({ name }) => ({
-            name,
-            rules: acls?.rules.filter(({ user }) => user === name).length ?? 0,
-            isAdministrator: acls?.administrators.includes(name) ?? false,
+          const rows = matching.slice(0, SHOWN).map((user) => ({
+            ...user,
+            rules: acls?.rules.filter((rule) => rule.user === user.name).length ?? 0,
           }));
           if (!rows.length) {
             return (
@@ -84,8 +82,14 @@ export function Users() {
       </Loaded>
       {open ? (
         <Panel title={`User ${open}`} closed={url.changed({ open: undefined })}>
-          <PasswordForm key={open} existing={open} />
-          <DeleteUser name={open} done={() => url.set({ open: undefined })} />
+          {opened ? (
+            <>
+              <PasswordForm key={open} existing={opened} />
+              <DeleteUser user={opened} done={() => url.set({ open: undefined })} />
+            </>
+          ) : (
+            query.data && <p>There is no such user.</p>
+          )}
         </Panel>
       ) : (
         <FormPanel title="New user">
@@ -96,25 +100,36 @@ export function Users() {
   );
 }
 
-/** The form that creates a user, or changes the password of the `existing` one. */
-function PasswordForm({ existing }: { existing?: string }) {
+/** The form that creates a user, or sets the password of the `existing` one. */
+function PasswordForm({ existing }: { existing?: User }) {
   const [typed, setTyped] = useState("");
   const [password, setPassword] = useState("");
-  const name = existing ?? typed;
+  const name = existing?.name ?? typed;
+  const replace = existing?.hasPassword ?? false;
+  const isOwn = useSession().data?.user === name;
+  const [action, summary, outcome] = replace
+    ? ["Change password", `The password of ${name} will be changed.`, `Changed the password of ${name}.`]
+    : existing
+      ? [
+          "Set password",
+          `User ${name} will get a password, and keep their access keys.`,
+          `Set the password of ${name}.`,
+        ]
+      : ["Create", `User ${name} will be created.`, `Created user ${name}.`];
   const prepare = async (): Promise<Action> => {
     const verifiers = await verifiersOf(password);
     return {
-      summary: existing ? `The password of ${name} will be changed.` : `User ${name} will be created.`,
+      summary,
       details: [
-        existing
+        replace
           ? "The user's sessions and password-authenticated connections will end."
           : "Where ACLs are enforced, the user can do only what they allow.",
       ],
       losesData: false,
-      command: raftmq(existing ? "user password" : "user add", name),
+      command: raftmq(replace ? "user password" : "user add", name),
       run: async () => {
-        await call("Access.SetUser", { name, verifiers, replace: Boolean(existing) });
-        return existing ? `Changed the password of ${name}.` : `Created user ${name}.`;
+        await call("Access.SetUser", { name, verifiers, replace });
+        return outcome;
       },
     };
   };
@@ -135,16 +150,23 @@ function PasswordForm({ existing }: { existing?: string }) {
         set={setPassword}
       />
       <div className="actions">
-        <ConfirmButton name={existing ? "Change password" : "Create"} about={name} prepare={prepare} done={clear} />
+        <ConfirmButton name={action} needsNoPermission={isOwn && replace} about={name} prepare={prepare} done={clear} />
       </div>
     </Form>
   );
 }
 
-function DeleteUser({ name, done }: { name: string; done: () => void }) {
+function DeleteUser({ user: { name, isAdministrator }, done }: { user: User; done: () => void }) {
+  const isOwn = useSession().data?.user === name;
   const prepare = async (): Promise<Action> => ({
     summary: `User ${name} will be deleted, with their sessions, access keys and allow rules.`,
-    details: ["Deny rules are kept, because a certificate or a token can have the same name."],
+    details: [
+      ...(isOwn
+        ? ["Warning: this is your own account. You will be logged out, and cannot log in with this password again."]
+        : []),
+      ...(isAdministrator ? ["Warning: this user is an administrator. Make sure that another one can log in."] : []),
+      "Deny rules are kept, because a certificate or a token can have the same name.",
+    ],
     losesData: true,
     command: raftmq("user delete", name),
     run: async () => {

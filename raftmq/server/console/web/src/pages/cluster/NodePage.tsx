@@ -21,7 +21,7 @@ export function NodePage() {
 function OneNode({ nodeId }: { nodeId: number }) {
   const navigate = useNavigate();
   const history = useApi("Monitoring.GetHistory", { nodeId }, { every: 20 }).data?.history;
-  const cluster = useApi("Cluster.DescribeCluster", { withoutTopics: true }, { every: 20 }).data;
+  const cluster = useApi("Cluster.DescribeCluster", { withoutTopics: true }).data;
   const node = cluster?.nodes.find(({ info }) => info?.nodeId === nodeId);
   const done = () => navigate("/operations");
   return (
@@ -31,13 +31,9 @@ function OneNode({ nodeId }: { nodeId: number }) {
       command={`raftmq explain node ${nodeId}`}
     >
       <Explanation of={{ nodeId }} />
-      {node && (
+      {node && !node.leaving && (
         <div className="actions">
-          {node.leaving ? (
-            <PlanButton name="Return to service" change={{ addNode: { nodeId } }} done={done} />
-          ) : (
-            <PlanButton name="Drain" change={{ drainNode: { nodeId } }} done={done} />
-          )}
+          <PlanButton name="Drain" change={{ drainNode: { nodeId } }} done={done} />
         </div>
       )}
       {history && <LastHour history={history} />}

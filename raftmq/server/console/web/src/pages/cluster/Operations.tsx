@@ -46,7 +46,7 @@ function Running({ operation, now }: { operation: Operation; now: number }) {
           !isCancelled &&
           `: ${rate((60e3 * moved) / elapsed)} per minute, about ${span((elapsed / moved) * movesLeft)} remaining`}
       </p>
-      {reason && <p className="soft sentence">{reason}</p>}
+      {reason && <p className="soft">{reason}</p>}
       <div className="actions">
         {isCancelled ? (
           <State tone="warn">cancelling</State>

@@ -5,7 +5,7 @@ import { call } from "../../api/client";
 import { useApi } from "../../api/queries";
 import type { Connection, Consumer } from "../../api/schema";
 import { type Action, ConfirmButton } from "../../parts/Confirmation";
-import { Loaded } from "../../parts/Loaded";
+import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Facts } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
@@ -49,8 +49,16 @@ export function ConnectionPanel({ id }: { id: string }) {
   return (
     <Panel title={`Connection ${id}`} closed={url.changed({ open: undefined })}>
       <Loaded query={useApi("Connections.ListConnections", { nameContains: id, sortBy: "id" })}>
-        {({ connections }) => {
+        {({ connections, silentNodeIds }) => {
           const found = connections.find((one) => one.id === id);
+          if (!found && silentNodeIds.length) {
+            return (
+              <>
+                <PartialNotice what="node" numbers={silentNodeIds} />
+                <p>The other nodes do not have this connection.</p>
+              </>
+            );
+          }
           if (!found) return <p>This connection has ended.</p>;
           return <Details connection={found} done={() => url.set({ open: undefined })} />;
         }}
@@ -82,6 +90,7 @@ function Details({ connection, done }: { connection: Connection; done: () => voi
           ],
           ["Address", address],
           ["User", connection.user || "anonymous"],
+          ["Consumer groups", connection.groups.join(", ") || "–"],
           ["Connected", `to node ${connection.nodeId}, for ${span(milliseconds(connection.connectedFor))}`],
           ["Published", `${count(connection.published, "message")}, now ${rate(connection.publishedPerS)}/s`],
           ["Delivered", `${count(connection.delivered, "message")}, now ${rate(connection.deliveredPerS)}/s`],

@@ -14,6 +14,9 @@ import { option, raftmq } from "../../text/shell";
 import { ConnectionPanel } from "./ConnectionPanel";
 import { consumedName, OldestUnacked } from "./consumers";
 
+const otherGroups = ({ groups, consumers }: Connection) =>
+  groups.filter((name) => consumers.every(({ group }) => group !== name)).map((name) => `group ${name}`);
+
 const COLUMNS: Column<Connection>[] = [
   { name: "Client", className: "cut", sort: "client_name", cell: (row) => row.clientName || row.address },
   { name: "Protocol", sort: "protocol", cell: (row) => PROTOCOLS[row.protocol] ?? row.protocol },
@@ -23,7 +26,7 @@ const COLUMNS: Column<Connection>[] = [
   {
     name: "Consumes",
     className: "fill wide",
-    cell: (row) => [...new Set(row.consumers.map(consumedName))].join(", ") || "–",
+    cell: (row) => [...new Set(row.consumers.map(consumedName)), ...otherGroups(row)].join(", ") || "–",
   },
   { name: "In/s", className: "n wide", sort: "published_per_s", cell: (row) => rate(row.publishedPerS) },
   { name: "Out/s", className: "n wide", sort: "delivered_per_s", cell: (row) => rate(row.deliveredPerS) },

@@ -5,14 +5,14 @@ import type { Connection, Consumer, QueueSubject } from "../../api/schema";
 import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
-import { declared, PROTOCOLS } from "../../text/names";
+import { declared, PROTOCOLS, unescaped } from "../../text/names";
 import { count, milliseconds, number, span } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
 const LONG_MS = 60e3;
 
 export const consumedName = ({ queueName, topic, group }: Consumer) =>
-  declared(topic, queueName) || (group ? `${group} (${topic})` : topic);
+  declared(topic, queueName) || (group ? `${group} (${unescaped(topic)})` : unescaped(topic));
 
 export function OldestUnacked({ oldestUnacknowledged }: Consumer | Connection) {
   const ms = milliseconds(oldestUnacknowledged);

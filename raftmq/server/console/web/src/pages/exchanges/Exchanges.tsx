@@ -23,7 +23,7 @@ export function Exchanges() {
   const query = useApi("Exchanges.ListExchanges", {}, { every: 15 });
   const exchanges = query.data?.exchanges ?? [];
   const name = useUrl().get("name");
-  const open = exchanges.find((exchange) => exchange.name === name) ?? exchanges[0];
+  const open = name === undefined ? exchanges[0] : exchanges.find((exchange) => exchange.name === name);
   return (
     <Page
       title="Exchanges"
@@ -34,6 +34,10 @@ export function Exchanges() {
         {() =>
           open ? (
             <Opened exchanges={exchanges} open={open} />
+          ) : name !== undefined ? (
+            <Empty title={`There is no exchange ${unescaped(name)}`}>
+              <Link to="/exchanges">Show all exchanges</Link>
+            </Empty>
           ) : (
             <>
               <Empty
@@ -73,7 +77,12 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
           set={(name) => url.set({ name })}
         />
         <FormOpener>New exchange or binding</FormOpener>
-        <PlanButton name="Delete exchange" className="quiet push" change={{ deleteExchange: { name: open.name } }} />
+        <PlanButton
+          name="Delete exchange"
+          className="quiet push"
+          change={{ deleteExchange: { name: open.name } }}
+          done={() => url.set({ name: undefined })}
+        />
       </div>
       <Section
         title={`Bindings of ${unescaped(open.name)}`}

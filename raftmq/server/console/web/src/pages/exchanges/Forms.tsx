@@ -3,12 +3,14 @@
 import { useNavigate } from "react-router";
 import type { ExchangeInfo, ExchangeKind, HeaderMatch } from "../../api/schema";
 import { PlanButton } from "../../parts/Confirmation";
-import { Form, Input, Select, TextArea, useFields } from "../../parts/Fields";
+import { Form, HeadersInput, Input, Select, useFields } from "../../parts/Fields";
 import { parseHeaders } from "../../text/bytes";
 import { unescaped } from "../../text/names";
 import { paths } from "../../text/paths";
 import { TopicInput } from "../topics/TopicInput";
 import { kindOf } from "./bindings";
+
+const choiceOf = (name: string): [string, string] => [name, unescaped(name)];
 
 export function NewExchange({ exchanges }: { exchanges: ExchangeInfo[] }) {
   const navigate = useNavigate();
@@ -25,7 +27,7 @@ export function NewExchange({ exchanges }: { exchanges: ExchangeInfo[] }) {
         <Select label="Type" choices={["topic", "direct", "fanout", "headers", "consistent hash"]} {...field("kind")} />
         <Select
           label="Alternate exchange"
-          choices={[["", "none"], ...exchanges.map((one) => one.name)]}
+          choices={[["", "none"], ...exchanges.map(({ name }) => choiceOf(name))]}
           {...field("alternateExchange")}
         />
       </div>
@@ -61,7 +63,7 @@ export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; fro
         {values.to === "topic" ? (
           <TopicInput label="Destination" {...field("topic")} />
         ) : (
-          <Select label="Destination" choices={others} {...field("exchange")} />
+          <Select label="Destination" choices={others.map(choiceOf)} {...field("exchange")} />
         )}
       </div>
       {(kind === "topic" || kind === "direct") && (
@@ -70,7 +72,7 @@ export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; fro
       {kind === "consistent hash" && <Input label="Weight" placeholder="1" {...field("routingKey")} />}
       {kind === "headers" && (
         <>
-          <TextArea label="Headers to match" rows={2} placeholder="name=value, one per line" {...field("headers")} />
+          <HeadersInput label="Headers to match" rows={2} {...field("headers")} />
           <Select label="Match" choices={["all", "any"]} {...field("match")} />
         </>
       )}

@@ -20,9 +20,12 @@ export function Overview() {
       heading={known && !alerts.error ? heading : undefined}
       about={
         known &&
-        [count(known.nodes.length, "node"), count(known.topics, "topic"), count(known.partitions, "partition")].join(
-          " · ",
-        )
+        [
+          count(known.nodes.length, "node"),
+          count(known.topics, "topic"),
+          count(known.partitions, "partition") +
+            (known.internalPartitions ? ` and ${count(known.internalPartitions, "internal partition")}` : ""),
+        ].join(" · ")
       }
       command="raftmq cluster status"
     >

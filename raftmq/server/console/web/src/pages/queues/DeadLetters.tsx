@@ -33,8 +33,7 @@ async function* allDeadLetters(queue: QueueSubject, filter: Input<LetterFilter>)
     if (response.silentPartitions.length)
       throw new Error(`No response from partitions ${response.silentPartitions.join(", ")}.`);
     yield response.messages.map(({ partition, message }) => ({
-      partition,
-      ...lineOf(message),
+      ...lineOf(partition, message),
       reason: message?.reason,
       error: message?.error,
       attempts: message?.attempts,
@@ -63,7 +62,12 @@ export function DeadLetters({ queue, count: parked }: { queue: QueueSubject; cou
   const choose = (cause?: DeadLetterCause) =>
     url.set({ reason: cause?.reason, error: cause?.error, contains: undefined, from: undefined });
   const columns: Column<DeadLetterCause>[] = [
-    { name: "Reason", className: "cut", cell: (cause) => cause.reason || "–", sort: (cause) => cause.reason },
+    {
+      name: "Reason",
+      className: "mono cut",
+      cell: ({ reason }) => <span title={reason}>{reason || "–"}</span>,
+      sort: (cause) => cause.reason,
+    },
     {
       name: "Last error",
       className: "fill",

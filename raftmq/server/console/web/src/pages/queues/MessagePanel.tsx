@@ -3,7 +3,7 @@
 import { useState } from "react";
 import { Link, useLocation } from "react-router";
 import { call } from "../../api/client";
-import { useApi } from "../../api/queries";
+import { useApi, useIsReadOnly } from "../../api/queries";
 import type { MessageState, PeekedMessage, QueueSubject, Record } from "../../api/schema";
 import { type Action, ConfirmButton, PlanButton, planned } from "../../parts/Confirmation";
 import { Form } from "../../parts/Fields";
@@ -11,6 +11,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Time } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
 import { useUrl } from "../../parts/url";
+import { unescaped } from "../../text/names";
 import { number, size } from "../../text/numbers";
 import { type Position, paths } from "../../text/paths";
 import { Content } from "../records/Content";
@@ -69,6 +70,7 @@ function Message({ message, isDeadLetter, ...at }: Props & { message: PeekedMess
   const url = useUrl();
   const visit = useLocation().key;
   const [isEditing, setEditing] = useState(false);
+  const isReadOnly = useIsReadOnly();
   const { record, reason, error } = message;
   const done = () => url.set(CLOSED);
   if (record && isEditing) return <Editor {...at} like={record} done={done} back={() => setEditing(false)} />;
@@ -83,7 +85,7 @@ function Message({ message, isDeadLetter, ...at }: Props & { message: PeekedMess
             autoOpen={url.get("ask") === "redrive" && visit}
             done={done}
           />
-          {record && (
+          {record && !isReadOnly && (
             <button type="button" onClick={() => setEditing(true)}>
               Edit
             </button>
@@ -118,12 +120,13 @@ function Message({ message, isDeadLetter, ...at }: Props & { message: PeekedMess
 function Editor({ like, done, back, ...at }: Props & { like: Record; done: () => void; back: () => void }) {
   const { fields, record, bytes } = useRecordFields(like);
   const { queue, position } = at;
+  const topic = unescaped(queue.topic);
   const [messageId] = useState(newMessageId); // makes a retry after an error idempotent
   const prepare = async (): Promise<Action> => {
     const drop = await planned({ drop: letterOf(at) });
     return {
-      summary: `The edited record (${size(bytes)}) will be appended to ${queue.topic}, and then this dead letter will be dropped.`,
-      details: [`All consumers of ${queue.topic} will receive the new record, not only ${queue.group}.`],
+      summary: `The edited record (${size(bytes)}) will be appended to ${topic}, and then this dead letter will be dropped.`,
+      details: [`All consumers of ${topic} will receive the new record, not only this queue.`],
       losesData: false,
       command: "",
       run: async () => {
@@ -135,7 +138,7 @@ function Editor({ like, done, back, ...at }: Props & { like: Record; done: () =>
           records: [record],
           messageId,
         });
-        const published = `Published as ${queue.topic}/${receipt?.partition}@${receipt?.baseOffset}.`;
+        const published = `Published as ${topic}/${receipt?.partition}@${receipt?.baseOffset}.`;
         try {
           return `${published} ${await drop.run()}`;
         } catch (error) {

@@ -1,7 +1,7 @@
 // Lists the messages of a queue group that are in one state, across all partitions.
 
 import { Link } from "react-router";
-import { useApi } from "../../api/queries";
+import { useApi, useIsReadOnly } from "../../api/queries";
 import type { ListedMessage, MessageState, QueueSubject } from "../../api/schema";
 import { Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Place, Section, Time } from "../../parts/Page";
@@ -47,7 +47,7 @@ const LEFT: Column<ListedMessage> = {
   cell: ({ message }) => (message?.remaining ? span(milliseconds(message.remaining)) : "–"),
 };
 
-export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }) {
+export function Messages({ queue, state, total }: { queue: QueueSubject; state: Shown; total: number }) {
   const url = useUrl();
   const filter = useLetterFilter();
   const [open, start] = [positionOf(url.get("open")), positionOf(url.get("from"))];
@@ -57,11 +57,14 @@ export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }
     { ...wanted, filter, start, limit: 50, previewBytes: PREVIEW_BYTES },
     { every: 15 },
   );
-  const action = (row: ListedMessage, name: string, text: string) => (
-    <Link className="button" to={url.changed({ state, open: idOf(row), ask: name })} tabIndex={-1} preventScrollReset>
-      {text} …
-    </Link>
-  );
+  const isFiltered = state === "parked" && total > 0 && Object.values(filter).some((part) => part !== undefined);
+  const isReadOnly = useIsReadOnly();
+  const action = (row: ListedMessage, name: string, text: string) =>
+    !isReadOnly && (
+      <Link className="button" to={url.changed({ state, open: idOf(row), ask: name })} tabIndex={-1} preventScrollReset>
+        {text} …
+      </Link>
+    );
   const own: Record<Shown, Column<ListedMessage>[]> = {
     parked: [
       ERROR,
@@ -94,6 +97,13 @@ export function Messages({ queue, state }: { queue: QueueSubject; state: Shown }
                 to={(row) => url.changed({ state, open: idOf(row), ask: undefined })}
                 open={url.get("open") ?? null}
               />
+            ) : isFiltered ? (
+              <Empty title="Nothing matches the filter">
+                A reason must match exactly, including its case.{" "}
+                <Link to={url.changed({ reason: undefined, error: undefined, contains: undefined, from: undefined })}>
+                  Show all dead letters
+                </Link>
+              </Empty>
             ) : (
               <Empty title={EMPTY[state]} />
             )}

@@ -6,6 +6,7 @@ import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input, useFields } from "../../parts/Fields";
 import { FormPanel } from "../../parts/Panel";
 import { type Edits, FoldedSettings, wordsOf } from "../../parts/Settings";
+import { escaped } from "../../text/names";
 import { paths } from "../../text/paths";
 import { TopicInput } from "../topics/TopicInput";
 
@@ -23,7 +24,7 @@ export function NewQueueGroup({ topic: given = "" }) {
           <PlanButton
             name="Create"
             change={{ createQueueGroup: { topic, group, settings: wordsOf(edits) } }}
-            done={() => navigate(paths.queue(topic, group))}
+            done={() => navigate(paths.queue(escaped(topic), group))}
           />
         </div>
       </Form>

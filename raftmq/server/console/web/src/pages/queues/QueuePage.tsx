@@ -11,7 +11,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Page, Section, Tabs } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
 import { useUrl } from "../../parts/url";
-import { declared, PROTOCOLS, queueName } from "../../text/names";
+import { declared, PROTOCOLS, queueName, unescaped } from "../../text/names";
 import { number, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
@@ -19,6 +19,13 @@ import { QueueConsumers } from "../connections/consumers";
 import { DeadLetters } from "./DeadLetters";
 import { Messages, type Shown, STATES } from "./Messages";
 import { QueueCharts } from "./QueueCharts";
+
+/** `done` also counts the messages that were skipped, purged, dropped or dead-lettered to another queue. */
+function outcomesOf({ partitions }: DescribeGroupResponse): string {
+  const removed = sum(partitions, (part) => Math.max(0, Number(part.done) - Number(part.acked)));
+  const acknowledged = `${number(sum(partitions, (part) => part.acked))} acknowledged`;
+  return removed ? `${acknowledged} · ${number(removed)} removed without an acknowledgement` : acknowledged;
+}
 
 export function QueuePage() {
   const { topic = "", group = "", tab } = useParams();
@@ -31,8 +38,8 @@ export function QueuePage() {
   const about = (
     <>
       {activity?.declaredName ? `${PROTOCOLS[group]} queue` : kind} on topic{" "}
-      <Link to={paths.topic(topic)}>{topic}</Link>
-      {query.data && ` · ${number(sum(query.data.partitions, (part) => part.done))} completed`}
+      <Link to={paths.topic(topic)}>{unescaped(topic)}</Link>
+      {query.data && ` · ${outcomesOf(query.data)}`}
       {policy && ` · policy ${policy}`}
       {operatorPolicy && ` · operator policy ${operatorPolicy}`}
       {sources.length > 0 && " · receives the dead letters of "}
@@ -117,7 +124,7 @@ function Queue({ queue, described, activity, tab }: Props) {
       )}
       {isSettings && <QueueSettings queue={queue} />}
       {isMessages && state === "parked" && counts.parked > 0 && <DeadLetters queue={queue} count={counts.parked} />}
-      {isMessages && <Messages queue={queue} state={state} />}
+      {isMessages && <Messages queue={queue} state={state} total={counts[state]} />}
       {hasChartsLast && <QueueCharts queue={queue} />}
     </>
   );
@@ -143,7 +150,11 @@ function QueueSettings({ queue }: { queue: QueueSubject }) {
       <Section title="Purge or delete">
         <div className="actions">
           <PlanButton name="Purge" change={{ purge: queue }} />
-          <PlanButton name="Delete" change={{ deleteQueueGroup: queue }} done={() => navigate("/queues")} />
+          <PlanButton
+            name="Delete"
+            change={["amqp", "sqs"].includes(queue.group) ? { deleteQueue: queue } : { deleteQueueGroup: queue }}
+            done={() => navigate("/queues")}
+          />
         </div>
       </Section>
     </>

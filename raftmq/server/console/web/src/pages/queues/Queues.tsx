@@ -43,7 +43,12 @@ const COLUMNS: Column<QueueActivity>[] = [
     className: "wide",
     cell: (row) => PROTOCOLS[row.isShareGroup ? "kafka" : row.declaredName ? row.group : "grpc"],
   },
-  { name: "State", sort: "state", cell: (row) => STATES[row.state] },
+  {
+    name: "State",
+    sort: "state",
+    cell: ({ state, hasDeadLetters }) =>
+      state === "QUEUE_STATE_HEALTHY" && hasDeadLetters ? <State tone="warn">dead letters</State> : STATES[state],
+  },
   { name: "Consumers", className: "n wide", sort: "consumers", cell: (row) => number(row.consumers) },
   { name: "In/s", className: "n wider", sort: "published_per_s", cell: (row) => rate(row.publishedPerS) },
   { name: "Ack/s", className: "n wide", sort: "acknowledged_per_s", cell: (row) => rate(row.acknowledgedPerS) },
@@ -61,7 +66,7 @@ const COLUMNS: Column<QueueActivity>[] = [
     cell: (row) => (row.oldestAge ? span(milliseconds(row.oldestAge)) : "–"),
   },
   { name: "Unacked", className: "n wide", sort: "leased", cell: (row) => number(row.leased) },
-  { name: "Delayed", className: "n wider", sort: "delayed", cell: (row) => number(row.delayed) },
+  { name: "Delayed", className: "n wide", sort: "delayed", cell: (row) => number(row.delayed) },
   {
     name: "Dead letters",
     className: "n",

@@ -7,11 +7,12 @@ import { Empty, Page, Time } from "../../parts/Page";
 import { type Column, Table } from "../../parts/Table";
 import { useUrl } from "../../parts/url";
 import { brief, encode } from "../../text/bytes";
+import { unescaped } from "../../text/names";
 import { count } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
 const COLUMNS: Column<FoundKey>[] = [
-  { name: "Topic", className: "cut", cell: (row) => row.topic, sort: (row) => row.topic },
+  { name: "Topic", className: "cut", cell: (row) => unescaped(row.topic), sort: (row) => row.topic },
   {
     name: "Appended",
     cell: ({ newest }) => <Time at={newest?.record?.appendTimeMs} />,
@@ -39,11 +40,13 @@ export function KeyPage() {
               <Empty title="Nothing found" />
             )}
             {topicsLeftOut > 0 && (
-              <p className="note">Skipped {count(topicsLeftOut, "topic")} that did not respond in time.</p>
+              <p className="note">
+                The search is incomplete in {count(topicsLeftOut, "topic")}, which did not respond in time.
+              </p>
             )}
             <p className="soft">
-              Searched the latest 10,000 records of the key's partition in {count(topicsSearched, "topic")}. To search
-              all records, open the topic.
+              Searched the latest 10,000 records of each partition in {count(topicsSearched, "topic")}. To search all
+              records, open the topic.
             </p>
           </div>
         )}

@@ -5,24 +5,35 @@ import { call } from "../../api/client";
 import type { Record, TopicInfo } from "../../api/schema";
 import { type Action, ConfirmButton } from "../../parts/Confirmation";
 import { Form, Select } from "../../parts/Fields";
+import { unescaped } from "../../text/names";
 import { size } from "../../text/numbers";
 import { option, raftmq } from "../../text/shell";
 import { newMessageId, useRecordFields } from "./RecordFields";
 
-export function Publish({ topic, like, close }: { topic: TopicInfo; like?: Record; close?: () => void }) {
-  const { fields, record, piped, bytes } = useRecordFields(like);
-  const [partition, setPartition] = useState("");
+interface Props {
+  topic: TopicInfo;
+  /** The record to edit, and its partition. */
+  like?: { record: Record; partition: number };
+  close?: () => void;
+}
+
+export function Publish({ topic, like, close }: Props) {
+  const { fields, record, piped, bytes } = useRecordFields(like?.record);
+  const [chosen, setPartition] = useState<string>();
+  // Producers hash keys differently, so only the original's partition keeps the order of its key.
+  const partition = chosen ?? (like && record.key === like.record.key ? String(like.partition) : "");
+  const name = unescaped(topic.name);
   const request = { topic: topic.name, records: [record], partition: partition ? Number(partition) : undefined };
   const prepare = async (): Promise<Action> => {
     const messageId = newMessageId();
     return {
-      summary: `One record of ${size(bytes)} will be appended to ${topic.name}. All consumers of the topic will receive it.`,
+      summary: `One record of ${size(bytes)} will be appended to ${partition && `partition ${partition} of `}${name}. All consumers of the topic will receive it.`,
       details: [],
       losesData: false,
       command: piped(raftmq("produce", topic.name, ...option("--partition", partition))),
       run: async () => {
         const { receipt } = await call("Broker.Produce", { ...request, messageId });
-        return `Published as ${topic.name}/${receipt?.partition}@${receipt?.baseOffset}, and stored on nodes ${receipt?.replicas.join(", ")}.`;
+        return `Published as ${name}/${receipt?.partition}@${receipt?.baseOffset}, and stored on nodes ${receipt?.replicas.join(", ")}.`;
       },
     };
   };

@@ -1,29 +1,39 @@
 // The fields for entering or editing a record.
 
 import type { Input as Partly } from "../../api/client";
-import type { Record } from "../../api/schema";
-import { Input, TextArea, useFields } from "../../parts/Fields";
+import type { Header, Record } from "../../api/schema";
+import { HeadersInput, Input, TextArea, useFields } from "../../parts/Fields";
 import { asText, decode, encode, headerLines, parseHeaders } from "../../text/bytes";
 import { shell } from "../../text/shell";
 
 const textOf = (base64 = "") => asText(decode(base64));
 
+/** Return whether a header survives being edited as a line NAME=VALUE. */
+function isLine({ name, value, noValue }: Header): boolean {
+  const text = textOf(value);
+  return text !== null && !noValue && /^[^=]+$/.test(name) && !/[\r\n]/.test(name + text);
+}
+
+export const headerOptions = (lines: string) => headerLines(lines).flatMap((line) => ["--header", line]);
+
 /** Return the fields, their record and an equivalent command. Unedited parts keep the exact bytes of `like`. */
 export function useRecordFields(like?: Record) {
-  const isLine = (value: string) => textOf(value)?.includes("\n") === false;
   const first = {
     key: textOf(like?.key) ?? "",
     value: textOf(like?.value) ?? "",
     headers: (like?.headers ?? [])
-      .filter(({ value }) => isLine(value))
+      .filter(isLine)
       .map(({ name, value }) => `${name}=${textOf(value)}`)
       .join("\n"),
   };
-  const untyped = (like?.headers ?? []).filter(({ value }) => !isLine(value));
+  const untyped = (like?.headers ?? []).filter((header) => !isLine(header));
   const [{ key, value, headers }, field] = useFields(first);
+  // A text area reports every line end as LF.
+  const lineEnds = new Set(first.value.match(/\r\n|\r|\n/g));
+  const [lineEnd = "\n"] = lineEnds;
   const record: Partly<Record> = {
     key: like && key === first.key ? like.key : key ? encode(key) : undefined,
-    value: like && value === first.value ? like.value : encode(value),
+    value: like && value === first.value ? like.value : encode(value.replaceAll("\n", lineEnd)),
     headers: like && headers === first.headers ? like.headers : [...parseHeaders(headers), ...untyped],
     priority: like?.priority,
   };
@@ -32,17 +42,17 @@ export function useRecordFields(like?: Record) {
     <>
       <Input label="Key" placeholder="none" {...field("key")} />
       <TextArea label="Value" rows={8} {...field("value")} />
-      <TextArea label="Headers" rows={2} placeholder="name=value, one per line" {...field("headers")} />
+      <HeadersInput label="Headers" rows={2} {...field("headers")} />
+      {lineEnds.size > 1 && (
+        <p className="note">The value has mixed line ends. If you edit it, all become like the first.</p>
+      )}
       {hasBytes && <p className="note">Binary data is not shown. It is sent unchanged unless you replace it.</p>}
     </>
   );
   /** Return an empty string if the record is not a single line of text. */
   const piped = (program: string) => {
     if (hasBytes || !value || /[\n\r]/.test(value) || key.includes("\t") || value.length > 2000) return "";
-    const options = [
-      ...(key ? ["--key-separator", "\\t"] : []),
-      ...headerLines(headers).flatMap((line) => ["--header", line]),
-    ];
+    const options = [...(key ? ["--key-separator", "\\t"] : []), ...headerOptions(headers)];
     return `${key ? "printf '%s\\t%s\\n'" : "printf '%s\\n'"} ${shell(key, value)} | ${program} ${shell(...options)}`.trim();
   };
   return { fields, record, piped, bytes: decode(record.value ?? "").length };

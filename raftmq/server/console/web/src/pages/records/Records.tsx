@@ -2,7 +2,7 @@
 
 import { useMutation } from "@tanstack/react-query";
 import { call, type Request } from "../../api/client";
-import type { FoundRecord, SearchRecordsResponse, TopicInfo } from "../../api/schema";
+import type { FoundRecord, OffsetRange, SearchRecordsResponse, TopicInfo } from "../../api/schema";
 import { Failure, Loaded, PartialNotice } from "../../parts/Loaded";
 import { Empty, Place, Time } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
@@ -13,12 +13,15 @@ import { count, size, sum } from "../../text/numbers";
 import { type Position, paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
 import { exportLines, lineOf } from "./exporting";
+import { useFollowed } from "./following";
 import { Publish } from "./Publish";
 import { RecordPanel } from "./RecordPanel";
 import { SearchForm } from "./SearchForm";
-import { requestOf, searchOf, useFollowed, usePages } from "./search";
+import { requestOf, searchOf, usePages } from "./search";
 
 const idOf = (found: FoundRecord) => `${found.partition}@${found.record?.offset}`;
+
+const lengthOf = (ranges: OffsetRange[]) => sum(ranges, ({ first, end }) => Number(end) - Number(first));
 
 const RECORD_COLUMNS: Column<FoundRecord>[] = [
   { name: "Offset", cell: (found) => <Place partition={found.partition} offset={found.record?.offset} /> },
@@ -34,7 +37,7 @@ async function* wholeRecords(request: Request<"Monitoring.SearchRecords">) {
     const response = await call("Monitoring.SearchRecords", { ...request, ranges, previewBytes: 0, limit: 200 });
     if (response.silentPartitions.length)
       throw new Error(`No response from partitions ${response.silentPartitions.join(", ")}.`);
-    yield response.records.map(({ partition, record }) => ({ partition, ...lineOf(record) }));
+    yield response.records.map(({ partition, record }) => lineOf(partition, record));
     ranges = response.rest;
   } while (ranges.length);
 }
@@ -46,8 +49,16 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
   const pages = usePages(request);
   const canFollow = search.by !== "time" && search.by !== "offset";
   const isFollowing = canFollow && url.get("follow") !== undefined;
-  const followed = useFollowed(request, pages.data?.pages[0]?.coming, isFollowing);
-  const saving = useMutation({ mutationFn: () => exportLines(`${topic.name}.jsonl`, wholeRecords(request)) });
+  const followed = useFollowed(request, pages.data?.pages[0]?.coming ?? [], isFollowing);
+  const hasFollowed = followed.arrived.length > 0;
+  const exported = hasFollowed ? { ...request, ranges: followed.arrived } : request;
+  const saving = useMutation({
+    mutationFn: () => exportLines(`${topic.name}.jsonl`, wholeRecords(exported), !request.oldestFirst),
+  });
+  const loadSkipped = () => {
+    url.set({ follow: undefined }); // further records would push the loaded ones out again
+    void followed.loadSkipped();
+  };
   return (
     <>
       <section className="stack">
@@ -65,18 +76,24 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
               </button>
             )}
             <button type="button" disabled={saving.isPending} onClick={() => saving.mutate()}>
-              Export
+              {hasFollowed ? "Export new records" : "Export"}
             </button>
             {!open && !topic.mirrorSource && <FormOpener>New record</FormOpener>}
           </div>
         </div>
         <Failure error={saving.error ?? followed.error} />
-        {followed.data?.hasGaps && (
-          <p className="note">Records are arriving too fast to show all of them, so some are skipped.</p>
+        {followed.skipped.length > 0 && (
+          <p className="note">
+            Not shown: {search.by && "up to "}
+            {count(lengthOf(followed.skipped), "earlier record")} that arrived while you were following.{" "}
+            <button type="button" className="link" disabled={followed.isLoading} onClick={loadSkipped}>
+              {isFollowing ? "Stop following and load them" : "Load them"}
+            </button>
+          </p>
         )}
         <Loaded query={pages}>
           {({ pages: responses }) => {
-            const rows = [...(followed.data?.records ?? []), ...responses.flatMap((response) => response.records)];
+            const rows = [...followed.records, ...responses.flatMap((response) => response.records)];
             return (
               <div className="stack">
                 <PartialNotice
@@ -130,7 +147,7 @@ export function Records({ topic, open }: { topic: TopicInfo; open?: Position }) 
 /** Report how much of the topic was searched. */
 function Extent({ responses, isSearch }: { responses: SearchRecordsResponse[]; isSearch: boolean }) {
   const rest = responses.at(-1)?.rest ?? [];
-  const left = sum(rest, ({ first, end }) => Number(end) - Number(first));
+  const left = lengthOf(rest);
   const searched = sum(responses, (response) => response.searched);
   return (
     <p className="soft">

@@ -38,9 +38,9 @@ export function SearchForm({ topic, search, again }: { topic: TopicInfo; search:
     >
       <Select label="Show" choices={MODES} {...field("by")} />
       {by === "key" && <Input label="Key" required {...field("key")} />}
-      {by === "text" && <Input label="Text" required {...field("text")} />}
+      {by === "text" && <Input label="Text (case-sensitive)" required {...field("text")} />}
       {by === "time" && <Input label="Appended since" type="datetime-local" step={1} {...field("since")} />}
-      {by === "time" && <Input label="Until" type="datetime-local" step={1} {...field("until")} />}
+      {by === "time" && <Input label="Until" type="datetime-local" min={values.since} step={1} {...field("until")} />}
       <Select
         label="Partition"
         choices={by === "offset" ? numbers : [["", "all"], ...numbers]}

@@ -1,4 +1,4 @@
-// Exports records and messages as a JSON Lines file.
+// Exports records and messages as JSON Lines, which "raftmq produce --format records" reads.
 
 import type { StoredRecord } from "../../api/schema";
 import { showToast } from "../../parts/Toast";
@@ -10,16 +10,24 @@ const LINES_MAX = 10_000;
 const CHARACTERS_MAX = 50e6;
 const TIME_MAX_MS = 30_000;
 
-export const lineOf = (stored?: StoredRecord) => ({
-  offset: Number(stored?.offset),
-  append_time_ms: Number(stored?.appendTimeMs),
-  key: portable(stored?.record?.key),
-  value: portable(stored?.record?.value),
-  headers: stored?.record?.headers.map(({ name, value }) => [name, portable(value)]),
+export const lineOf = (partition: number, { offset, appendTimeMs, record }: Partial<StoredRecord> = {}) => ({
+  partition,
+  offset: Number(offset),
+  ...portable("key", record?.key),
+  ...portable("value", record?.value),
+  headers: (record?.headers ?? []).map(({ name, value, noValue }) => ({
+    name,
+    ...portable("value", noValue && !value ? undefined : value),
+  })),
+  timestamp_ms: Number(record?.timestampMs) || null,
+  append_time_ms: Number(appendTimeMs),
+  deliver_at_ms: Number(record?.deliverAtMs) || undefined,
+  expires_at_ms: Number(record?.expiresAtMs) || undefined,
+  priority: record?.priority || undefined,
 });
 
-/** Export up to the limits, and report whether the file is complete. */
-export async function exportLines(name: string, pages: AsyncIterable<object[]>): Promise<void> {
+/** Export up to the limits, and report whether the file is complete. The file begins with the oldest record. */
+export async function exportLines(name: string, pages: AsyncIterable<object[]>, isNewestFirst = false): Promise<void> {
   const lines: string[] = [];
   const until = Date.now() + TIME_MAX_MS;
   let characters = 0;
@@ -32,7 +40,7 @@ export async function exportLines(name: string, pages: AsyncIterable<object[]>):
       characters += line.length;
     }
   }
-  download(name, lines);
+  download(name, isNewestFirst ? lines.reverse() : lines);
   showToast(
     `Exported ${count(lines.length, "line")} to ${name}.${isWhole ? "" : " The export limit was reached. Use the command line to export more."}`,
   );

@@ -10,12 +10,14 @@ import { State } from "../../parts/Page";
 import { Panel } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
 import { useUrl } from "../../parts/url";
+import { unescaped } from "../../text/names";
 import { number } from "../../text/numbers";
 import { paths } from "../../text/paths";
 
 type Row = PartitionInfo & { offsets?: PartitionOffsets };
 
-const records = ({ offsets }: Row) => (offsets ? Number(offsets.highWatermark) - Number(offsets.logStartOffset) : -1);
+const records = ({ offsets }: Row) =>
+  offsets ? Number(offsets.highWatermark) - Number(offsets.logStartOffset) + Number(offsets.heldRecords) : -1;
 
 function InSync({ inSync, replicas }: Row) {
   if (!inSync.length) return "?";
@@ -57,7 +59,7 @@ export function Partitions({ topic }: { topic: TopicInfo }) {
         open={url.get("open") ?? null}
       />
       {open && (
-        <Panel title={`${topic.name}/${open.partition}`} closed={url.changed({ open: undefined })}>
+        <Panel title={`${unescaped(topic.name)}/${open.partition}`} closed={url.changed({ open: undefined })}>
           <Explanation of={{ partition: { topic: topic.name, partition: open.partition } }} />
           <Link to={`${paths.topic(topic.name)}?partition=${open.partition}`}>View records</Link>
           <Moves key={open.partition} topic={topic.name} info={open} />

@@ -3,6 +3,7 @@
 import { useId } from "react";
 import { useApi } from "../../api/queries";
 import { Input, useDebounced } from "../../parts/Fields";
+import { unescaped } from "../../text/names";
 
 export function TopicInput({ label, value, set }: { label: string; value: string; set: (value: string) => void }) {
   const id = useId();
@@ -16,7 +17,7 @@ export function TopicInput({ label, value, set }: { label: string; value: string
       <Input label={label} required list={id} value={value} set={set} />
       <datalist id={id}>
         {found.data?.topics.map(({ topic }) => (
-          <option key={topic} value={topic} />
+          <option key={topic} value={unescaped(topic)} />
         ))}
       </datalist>
     </>

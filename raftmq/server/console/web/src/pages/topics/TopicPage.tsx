@@ -6,6 +6,7 @@ import type { TopicInfo } from "../../api/schema";
 import { Loaded } from "../../parts/Loaded";
 import { Page, Tabs } from "../../parts/Page";
 import { useUrl } from "../../parts/url";
+import { escaped, unescaped } from "../../text/names";
 import { count, milliseconds, size, span } from "../../text/numbers";
 import { paths, positionOf } from "../../text/paths";
 import { raftmq } from "../../text/shell";
@@ -35,7 +36,8 @@ function retentionOf({ cleanupPolicy, retention, retentionBytes }: TopicInfo): s
 }
 
 export function TopicPage() {
-  const { name = "", tab: given = "" } = useParams();
+  const { name: written = "", tab: given = "" } = useParams();
+  const name = escaped(written);
   const tab = Object.keys(TABS).includes(given) ? given : "records";
   const url = useUrl();
   const query = useApi("Admin.DescribeTopic", { name }, { every: tab === "partitions" ? 5 : 20 });
@@ -58,7 +60,7 @@ export function TopicPage() {
       : raftmq(tab === "mirror" ? "mirror status" : `topic ${tab === "settings" ? tab : "describe"}`, name);
   const tabs = Object.entries(TABS).filter(([id]) => id !== "mirror" || id === tab || known?.mirrorSource);
   return (
-    <Page title={name} about={facts?.filter(Boolean).join(" · ")} command={command}>
+    <Page title={unescaped(name)} about={facts?.filter(Boolean).join(" · ")} command={command}>
       <Tabs
         label="Topic sections"
         tabs={tabs.map(([id, text]) => ({

@@ -7,6 +7,7 @@ import { PlanButton } from "../../parts/Confirmation";
 import { Form, Input } from "../../parts/Fields";
 import { Section } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
+import { escaped } from "../../text/names";
 
 export function TopicSettings({ topic: { name, partitions, replicationFactor } }: { topic: TopicInfo }) {
   const navigate = useNavigate();
@@ -69,7 +70,7 @@ export function TopicSettings({ topic: { name, partitions, replicationFactor } }
           <PlanButton
             name="Delete"
             change={{ deleteTopic: name }}
-            disabled={typed !== name}
+            disabled={escaped(typed) !== name}
             done={() => navigate("/topics")}
           />
         </Form>
