@@ -43,3 +43,11 @@ async def test_queue_list_shows_unknown_counts_as_unknown(client_command: Comman
     assert (listed.code, listed.out.splitlines()[-1].split()[:6]) == (ExitCode.OK, ["jobs", "workers", *"----"])
     assert "could not be counted: no such method" in listed.err
     assert (await client_command("queue", "list", "--json")).document[0]["counts"] is None
+
+
+async def test_commands_accept_an_amqp_name_only_for_a_topic_that_exists(client_command: Command) -> None:
+    refused = await client_command("queue", "create", "pdf:render", "audit")
+    assert "INVALID_ARGUMENT" in refused.err
+    assert (await client_command("topic", "create", "pdf_x3a_render")).code == 0
+    assert (await client_command("queue", "create", "pdf:render", "audit", "lease=5m")).code == 0
+    assert "settings: lease_ms=5m" in (await client_command("queue", "describe", "pdf:render", "audit")).out

@@ -74,7 +74,7 @@ for command in (receive, ack, release, retry, park, extend, peek, pipe, push, pr
 @client_command
 def create(
     target: Target,
-    name: TopicArgument,
+    written: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)],
     group: GroupArgument,
     settings: SettingsArgument = None,
     exist_ok: Annotated[
@@ -87,6 +87,7 @@ def create(
 
     The consumers of one group share the topic's messages, and each group receives every message.
     """
+    name = stored_name(written)  # A new topic needs a name that is valid as written.
     changes: dict[str, Any] = parse_changes(QUEUE_GROUP_SETTINGS, settings or ())
 
     async def make_plan(client: Client) -> Plan | None:
@@ -107,7 +108,7 @@ def create(
             except UnknownTopic:
                 existing_groups = []
                 # A topic that is created with its queue gets the defaults that suit a queue.
-                await client.admin.create_topic(name, queue_groups={group: QueueSettings(**changes)}, exist_ok=True)
+                await client.admin.create_topic(written, queue_groups={group: QueueSettings(**changes)}, exist_ok=True)
                 output.print_notice(f"created topic {name}")
             if existing_groups and not exist_ok:
                 raise CommandError(
