@@ -89,7 +89,7 @@ def test_flapping_follower_stalls_writes_only_twice_and_returns_when_it_is_stead
 def test_status_names_the_node_on_probation(orders: Orders) -> None:
     orders.flap(2)
     found = findings(orders.run(take_snapshot(orders.client)))
-    assert [finding.node for finding in found if "keeps falling behind: until it is steady" in finding.text] == [3]
+    assert [finding.nodes for finding in found if finding.kind == "probation"] == [(3,)]
 
 
 def test_one_outage_stalls_only_the_first_partition_and_causes_no_probation(orders: Orders) -> None:
