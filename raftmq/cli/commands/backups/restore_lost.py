@@ -16,13 +16,12 @@ from raftmq.cli.backup_location import (
     ScratchOption,
     translate_backup_errors,
 )
-from raftmq.cli.command_runner import JsonOption, Target, Work, client_command
+from raftmq.cli.command_runner import JsonOption, Target, TopicArgument, Work, client_command
 from raftmq.cli.commands.backups.restore_selection import TopicSelection
 from raftmq.cli.commands.operations.cluster_operations import (
     FirstLostOption,
     LastLostOption,
     PartitionArgument,
-    TopicArgument,
 )
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
