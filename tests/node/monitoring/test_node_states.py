@@ -55,3 +55,13 @@ async def test_node_reports_the_progress_of_its_drain() -> None:
         cluster.until(lambda: not cluster.sim.node_cores[0].controller.image.running_operations())
         cluster.pass_time(10)
         assert [node.state for node in cluster.call(rpc_methods.LIST_CONCERNS).nodes] == ["up", "up", "up", "drained"]
+
+
+@pytest.mark.extended
+async def test_partitions_of_the_overview_add_up_to_the_leaders() -> None:
+    async with simulated_cluster(1) as cluster:
+        cluster.create("orders", 2)
+        cluster.call(rpc_methods.COMMIT_OFFSETS, group="billing", offsets=[{"topic": "orders"}])
+        cluster.pass_time(5)
+        overview = cluster.call(rpc_methods.LIST_CONCERNS)
+        assert overview.partitions + overview.internal_partitions == overview.nodes[0].led_partitions > 2

@@ -65,7 +65,7 @@ async def test_pages_follow_a_change_of_the_users_acls(home: Home, page: Page) -
     home.done("topic", "create", "orders")
     user = await log_in(page, "viewer", "topics/orders")
     await user.reads("viewer may not read")
-    await user.reads("(read-only)")
+    await user.reads("Read-only access")
     assert await page.get_by_text("Publish a record").count() == 0
     home.done("acl", "allow", "viewer", "read,write", "--topic", "orders")
     await user.reads("No records")

@@ -66,7 +66,7 @@ async def test_console_tables_are_not_truncated_at_laptop_widths(page: Page, api
     faults = []
     for path in PAGES:
         await visit(page, path)
-        for width in (1440, 1366, 1024):
+        for width in (1440, 1366, 1280, 1024):
             await page.set_viewport_size({"width": width, "height": 768})
             faults += [(path[:40], width, text) for text in await page.get_by_role("main").evaluate(cut)]
     assert faults == []

@@ -75,12 +75,13 @@ export function Menu({ session }: { session: Session }) {
             <>
               <Link to="/account" onClick={() => setOpen(false)}>
                 {session.user}
-              </Link>
-              {session.account?.isReadOnly && " (read-only)"} on{" "}
+              </Link>{" "}
+              on{" "}
             </>
           )}
           node {session.node}
         </span>
+        {session.account?.isReadOnly && <span>Read-only access</span>}
         <button type="button" className="link" onClick={() => setTheme(other)}>
           {other === "dark" ? "Dark" : "Light"} theme
         </button>

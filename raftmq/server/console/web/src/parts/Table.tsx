@@ -19,8 +19,8 @@ export interface Column<Row> {
   /** The field that the node sorts by, or a function that returns a row's sort key. */
   sort?: string | ((row: Row) => string | number);
   /**
-   * CSS classes: `n` for numbers, `fill` for the remaining width, `cut` for a limited width, `wide` and `wider` to hide
-   * it where space is short. Text in `fill` and `cut` wraps, unless it is `mono`.
+   * CSS classes: `n` for numbers, `fill` for the remaining width, `cut` for a limited width, `wide`, `laptop` and
+   * `wider` to hide it where space is short. Text in `fill` and `cut` wraps, unless it is `mono`.
    */
   className?: string;
 }

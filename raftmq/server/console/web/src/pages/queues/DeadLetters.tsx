@@ -1,7 +1,7 @@
 // Dead letters grouped by cause, with buttons to redrive, drop or export them.
 
 import { useMutation } from "@tanstack/react-query";
-import { useEffect, useEffectEvent } from "react";
+import { Fragment, useEffect, useEffectEvent } from "react";
 import { call, type Input } from "../../api/client";
 import { useApi } from "../../api/queries";
 import type { DeadLetterCause, LetterFilter, MessagePosition, QueueSubject } from "../../api/schema";
@@ -43,6 +43,16 @@ async function* allDeadLetters(queue: QueueSubject, filter: Input<LetterFilter>)
   } while (start);
 }
 
+/** Let a reason such as TOO_MANY_FAILURES wrap after an underscore, instead of within a word. */
+const breakable = (reason: string) =>
+  reason.split(/(?<=_)/).map((word, place) => (
+    // biome-ignore lint/suspicious/noArrayIndexKey: words may repeat
+    <Fragment key={place}>
+      {word}
+      <wbr />
+    </Fragment>
+  ));
+
 const idOf = ({ reason, error }: Input<LetterFilter>) => JSON.stringify([reason, error]);
 const INITIAL_ROWS = 6;
 const MANY = 20_000;
@@ -64,8 +74,8 @@ export function DeadLetters({ queue, count: parked }: { queue: QueueSubject; cou
   const columns: Column<DeadLetterCause>[] = [
     {
       name: "Reason",
-      className: "mono cut",
-      cell: ({ reason }) => <span title={reason}>{reason || "–"}</span>,
+      className: "cut",
+      cell: ({ reason }) => <span title={reason}>{breakable(reason || "–")}</span>,
       sort: (cause) => cause.reason,
     },
     {

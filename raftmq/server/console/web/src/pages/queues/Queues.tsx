@@ -51,7 +51,7 @@ const COLUMNS: Column<QueueActivity>[] = [
   },
   { name: "Consumers", className: "n wide", sort: "consumers", cell: (row) => number(row.consumers) },
   { name: "In/s", className: "n wider", sort: "published_per_s", cell: (row) => rate(row.publishedPerS) },
-  { name: "Ack/s", className: "n wide", sort: "acknowledged_per_s", cell: (row) => rate(row.acknowledgedPerS) },
+  { name: "Ack/s", className: "n wider", sort: "acknowledged_per_s", cell: (row) => rate(row.acknowledgedPerS) },
   { name: "Retry/s", className: "n wider", sort: "redelivered_per_s", cell: (row) => rate(row.redeliveredPerS) },
   {
     name: "Ready",
@@ -66,7 +66,7 @@ const COLUMNS: Column<QueueActivity>[] = [
     cell: (row) => (row.oldestAge ? span(milliseconds(row.oldestAge)) : "–"),
   },
   { name: "Unacked", className: "n wide", sort: "leased", cell: (row) => number(row.leased) },
-  { name: "Delayed", className: "n wide", sort: "delayed", cell: (row) => number(row.delayed) },
+  { name: "Delayed", className: "n wide laptop", sort: "delayed", cell: (row) => number(row.delayed) },
   {
     name: "Dead letters",
     className: "n",
