@@ -104,7 +104,8 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     taken = await command("queue", "receive", "jobs", "mail", "--json", "--wait", "0")  # what is there needs no waiting
     assert (taken.document["offset"], taken.document["value"], taken.document["attempt"]) == (2, "2", 1)
     described = await command("queue", "describe", "jobs", "mail")
-    assert cells(described)[1:] == [
+    assert described.out.endswith("settings: lease_ms=50s attempts_max=2\n")
+    assert cells(described)[1:-1] == [
         ["partition", "unseen", "ready", "waiting", "leased", "delayed", "parked", "done"],
         ["0", "0", "2", "0", "0", "0", "2", "1"],
         ["1", "0", "0", "0", "0", "0", "0", "0"],
@@ -138,7 +139,7 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     failed = await command(*failing)
     assert (failed.code, "failed 1 times" in failed.err) == (FAILED, True)
     broken = await command("queue", "describe", "jobs", "other")
-    assert [row[8:] for row in cells(broken)[1:]] == [["breaker"], ["open", "until", ANY], ["closed"], []]
+    assert [row[8:] for row in cells(broken)[1:-1]] == [["breaker"], ["open", "until", ANY], ["closed"], []]
     assert datetime.fromisoformat(cells(broken)[2][10]).tzinfo is not None
     document = (await command("queue", "describe", "jobs", "other", "--json")).document["partitions"]
     assert [(one["breaker_opened"], one["breaker_trying"]) for one in document] == [(1, False), (0, False)]
@@ -151,7 +152,7 @@ async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_qu
     assert cells(await command("queue", "describe", "jobs", "other"))[2][8] == "open"
     assert (await command("queue", "resume", "jobs", "other", "-p", "0")).code == OK
     repaired = await command("queue", "describe", "jobs", "other")
-    assert [row[8:] for row in cells(repaired)[1:]] == [["breaker"], ["closed"], ["closed"], []]
+    assert [row[8:] for row in cells(repaired)[1:-1]] == [["breaker"], ["closed"], ["closed"], []]
     consumed = await command("consume", "jobs", "--from", "earliest", "--max", "10")
     assert sorted(consumed.out.split()) == sorted("01234" + "0x234")
     unknown = await command("queue", "processed", "jobs", "shout", "job-1")
@@ -288,7 +289,7 @@ async def test_queue_over_its_depth_limit_drops_the_oldest_and_reports_the_count
 
     await until(is_relieved)
     described = await command("queue", "describe", "jobs", "mail")
-    assert [row[8:] for row in cells(described)[1:]] == [["overflowed"], ["4"], ["0"], ["4"]]
+    assert [row[8:] for row in cells(described)[1:-1]] == [["overflowed"], ["4"], ["0"], ["4"]]
     taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait", TIMEOUT)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
