@@ -27,8 +27,8 @@ FIFO_SUFFIX = ".fifo"
 VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
 RETENTION_S_MAX = 14 * 86_400
 RECEIVES_MAX = 1_000
-RECORD_OVERHEAD_BYTES = 1_024
 RECEIVES_DEFAULT = 10
+RECORD_OVERHEAD_BYTES = 1_024
 """The part of a topic's batch size limit that is reserved for the system attributes of a message."""
 POLICY_MAX = 8_192
 TAGS_MAX = 50
