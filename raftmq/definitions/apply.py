@@ -12,8 +12,8 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.settings_schema import Value
 from raftmq.common.virtual_hosts import VirtualHost, prefix_of
 from raftmq.definitions.bulk_creation import create_in_bulk, create_topics
-from raftmq.definitions.inventory import Call, Inventory, list_existing_resources
-from raftmq.definitions.resources import Resource, identity_digest, with_only_acls
+from raftmq.definitions.inventory import Call, Inventory, find_cluster_version, list_existing_resources
+from raftmq.definitions.resources import Resource, identity_digest, with_only_acls, without_ignored_arguments
 from raftmq.definitions.updates import find_changed_passwords, preview_update
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError
 from raftmq.settings import QUEUE_GROUP_SETTINGS
@@ -69,6 +69,7 @@ async def apply_resources(
     in_bulk: bool = False,
     inventory: Inventory | None = None,
     applied: Container[str] = (),
+    cluster_version: int = 0,
 ) -> list[Result]:
     """Create the missing resources, and return a result for each resource.
 
@@ -81,11 +82,15 @@ async def apply_resources(
     the resources of later batches MISSING. A dry run in bulk also has the cluster validate the new topics.
     inventory: the cluster's resources, if the caller has already listed them.
     applied: the digests of the identities that must not be created again.
+    cluster_version: the cluster version, if the caller knows it.
 
     Raises RaftmqError if the cluster's resources cannot be listed.
     """
     if inventory is None:
         inventory = await list_existing_resources(call, _kinds_to_list(resources))
+    if any(resource.fallback and resource.identity not in inventory for resource in resources):
+        version = cluster_version or await find_cluster_version(call)
+        resources = [one.fallback[1] if one.fallback and version < one.fallback[0] else one for one in resources]
     changed_passwords = await find_changed_passwords(call, resources) if update else set()
     results: list[Result] = []
     new_topics = set[object]()
@@ -270,4 +275,12 @@ def _compare_with_existing(resource: Resource, inventory: Inventory) -> Result:
 
 
 def _changed_settings(resource: Resource, inventory: Inventory) -> dict[str, Value]:
-    return {name: value for name, value in resource.settings.items() if inventory[resource.identity][name] != value}
+    def compared(name: str, value: Value) -> Value:
+        return without_ignored_arguments(str(value)) if name == "amqp_settings" else value
+
+    present = inventory[resource.identity]
+    return {
+        name: value
+        for name, value in resource.settings.items()
+        if compared(name, present[name]) != compared(name, value)
+    }

@@ -12,8 +12,9 @@ from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import Schema, Value
 from raftmq.definitions.resources import Identity, acl_identities, binding_identity, exchange_settings, policy_settings
+from raftmq.errors import PermissionDenied
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, queue_pb2, rules_pb2
+from raftmq.v1 import access_pb2, admin_pb2, cluster_pb2, exchanges_pb2, queue_pb2, rules_pb2
 
 Inventory = dict[Identity, Mapping[str, Value]]
 """The resources of a cluster, with their settings."""
@@ -64,6 +65,14 @@ async def list_existing_resources(call: Call, kinds: Set[str]) -> Inventory:
             inventory["exchange", exchange.name] = settings | {"label": exchange.label}
             inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
     return inventory
+
+
+async def find_cluster_version(call: Call) -> int:
+    """Return the cluster version, or 0 if the caller may not see it. Raises RaftmqError."""
+    try:
+        return (await call(rpc_methods.DESCRIBE_CLUSTER, cluster_pb2.DescribeClusterRequest())).version.version
+    except PermissionDenied:
+        return 0
 
 
 def _settings_with_defaults(schema: Schema[Any], message: Any) -> dict[str, Value]:

@@ -38,6 +38,8 @@ class Resource:
     """A user's password, which only an update compares."""
     is_default: bool = False
     """Whether a cluster that lacks the resource behaves as it says, so that there is nothing to create."""
+    fallback: tuple[int, Resource] | None = None
+    """The cluster version that `request` needs, and the resource to create instead in an older cluster."""
 
     @property
     def kind(self) -> str:
@@ -106,6 +108,16 @@ def policy_settings(policy: admin_pb2.Policy) -> dict[str, Value]:
 def exchange_settings(kind: exchanges_pb2.ExchangeKind.ValueType, alternate: str) -> dict[str, Value]:
     name = exchanges_pb2.ExchangeKind.Name(kind)
     return {"type": name.removeprefix("EXCHANGE_KIND_").lower(), "alternate": alternate}
+
+
+def without_ignored_arguments(label: str) -> str:
+    """Return the label of an AMQP queue or binding without the arguments that have no effect, for comparing it."""
+    try:
+        stored = json.loads(label)
+        del stored["ignored"]
+        return json.dumps(stored) if stored else ""
+    except ValueError, TypeError, KeyError, RecursionError:  # users can write any label
+        return label
 
 
 def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:

@@ -46,7 +46,8 @@ NEW_CLUSTER = 1
 VERSION_FEATURES = {
     17: "durable auto-delete queues, message ids that last for their whole window, default retention for queues, "
     "permissions and deletions that the cluster remembers, a separate key for sessions, log entries that "
-    "publishes share, delayed messages that can be sent again, queues that push to AMQP consumers",
+    "publishes share, delayed messages that can be sent again, queues that push to AMQP consumers, "
+    "storing AMQP arguments that have no effect",
 }
 """The features that each version after the minimum adds, as texts for users."""
 
@@ -64,6 +65,7 @@ BATCH_PARTS = 17  # leaders may append batches of ``records.batch.PARTS_VERSION`
 REPEATABLE_DELAYS = 17  # leaders count delays from the append, and older ones would reject a retry of such a batch
 QUEUE_LINKS = 17  # a node may open a queue link to another, on which the leaders of queues push messages
 NESTED_DELAYS = 17  # a held AMQP message may name the delayed exchanges that it reached through other exchanges
+IGNORED_ARGUMENTS = 17  # AMQP labels may have the key "ignored", with which older nodes would not recognize them
 
 
 def required_version(event: Event) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, field, replace
+from dataclasses import field, fields, replace
 from functools import lru_cache
 from typing import Any
 
@@ -18,7 +18,15 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.exchanges.consistent_hash import HASH_HEADER, HASH_PROPERTY, PROPERTIES
 from raftmq.core.metadata import policy_definitions
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
-from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_pattern
+from raftmq.core.metadata.exchanges import (
+    LABEL_BYTES_MAX,
+    Binding,
+    BindingHeader,
+    ExchangeKind,
+    ExchangeRecord,
+    check_pattern,
+)
+from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
 from raftmq.core.metadata.policy_definitions import (
     AT_ONCE_MS,
     QUORUM,
@@ -82,6 +90,27 @@ class Declaration:
     """Whether this is a stream whose topic existed before: see ``raftmq.core.metadata.streams``."""
     first_offset: int = 0
     """The topic's records before this offset belong to a deleted stream of the same name."""
+    ignored: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """The arguments that have no effect. They are kept only for the management API, whose clients compare them."""
+
+    @property
+    def all_arguments(self) -> Table:
+        return {**self.ignored, **self.arguments}
+
+    def with_ignored(self, declared: Table) -> Declaration:
+        """Keep the `declared` arguments that have no effect and that JSON can hold, unless the label gets too long."""
+        ignored = {
+            name: value for name, value in declared.items() if name not in self.arguments and _is_json({name: value})
+        }
+        if not ignored:
+            return self
+        # A queue's label may be twice as long, which leaves room for what is added later, such as its default type.
+        kept = replace(self, ignored=ignored)
+        return kept if len(kept.label) <= LABEL_BYTES_MAX else self
+
+    def for_cluster_version(self, version: int) -> Declaration:
+        """Return the declaration without what the nodes of such a cluster may be unable to parse."""
+        return replace(self, ignored={}) if self.ignored and version < IGNORED_ARGUMENTS else self
 
     @property
     def original(self) -> Declaration:
@@ -125,7 +154,7 @@ class Declaration:
 
     @property
     def label(self) -> str:
-        stored = asdict(self)
+        stored = {one.name: getattr(self, one.name) for one in fields(self)}
         if first_offset := stored.pop("first_offset"):
             stored["is_adopted"] = {"first_offset": first_offset}
         return json.dumps({name: value for name, value in stored.items() if value or name == "durable"})
@@ -177,6 +206,7 @@ def parse_stored_declaration(label: str) -> Declaration | None:
         is_sound = isinstance(declared.name, str) and all(
             rules[name](value) for name, value in declared.arguments.items()
         )
+        is_sound = is_sound and isinstance(declared.ignored, dict) and _is_json(declared.ignored)
         is_sound = is_sound and _integer_range_validator(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except ValueError, TypeError, KeyError, AttributeError, RecursionError:
@@ -209,6 +239,15 @@ def _is_short_string(value: Any) -> bool:
 
 def _is_boolean(value: Any) -> bool:
     return isinstance(value, bool)
+
+
+def _is_json(value: Any) -> bool:
+    """Return whether a value has no bytes, decimals, infinities, NaNs or invalid Unicode."""
+    try:
+        json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
+    except TypeError, ValueError, RecursionError:
+        return False
+    return True
 
 
 _OF_QUEUES: Mapping[str, Rule] = {
@@ -250,7 +289,7 @@ WITHOUT_EFFECT = frozenset({
     "x-dead-letter-strategy", "x-cancel-on-ha-failover", "x-initial-cluster-size", "x-stream-max-segment-size-bytes",
     "x-stream-filter-size-bytes",
 })  # fmt: skip
-"""Arguments about where and how RabbitMQ stores a queue. They are ignored, which no client can observe."""
+"""Arguments about where and how RabbitMQ stores a queue. They have no effect that a client could observe."""
 
 
 def _validate_arguments(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
@@ -281,7 +320,7 @@ def parse_queue_declaration(
         raise precondition_failed(
             f"invalid property for {queue}: a {kind} queue must be durable, and not exclusive or auto-delete"
         )
-    return declared
+    return declared.with_ignored(arguments)
 
 
 HOLDING_QUEUE = Declaration(DELAYED_MESSAGES, arguments={"x-single-active-consumer": True})
@@ -316,10 +355,12 @@ def parse_exchange_declaration(
         raise precondition_failed(f"invalid arg 'x-delayed-type' for {exchange}: it is required")
     declared = Declaration(name, durable, False, auto_delete, internal, kind, given)
     if declared.kind is not ExchangeKind.CONSISTENT_HASH:
-        return declared
+        return declared.with_ignored(arguments)
     if HASH_HEADER in arguments and HASH_PROPERTY in arguments:
         raise precondition_failed(f"invalid arg for {exchange}: hash-header and hash-property are mutually exclusive")
-    return replace(declared, arguments=_validate_arguments(arguments, _OF_HASH_EXCHANGES, exchange))
+    return replace(declared, arguments=_validate_arguments(arguments, _OF_HASH_EXCHANGES, exchange)).with_ignored(
+        arguments
+    )
 
 
 def consumer_priority(arguments: Table, queue: str, vhost: VirtualHost = DEFAULT_VHOST) -> int:

@@ -133,6 +133,7 @@ class Topology:
         return topic if topic is not None and parse_stored_declaration(topic.settings.amqp_settings) is None else None
 
     async def declare_queue(self, session: AmqpSession, wanted: Declaration) -> Queue:
+        wanted = wanted.for_cluster_version(self._cluster.image.cluster_version)
         is_named = bool(wanted.name)
         if not is_named:
             wanted = replace(wanted, name=self._queues.generate_name(GENERATED))
@@ -401,7 +402,7 @@ class Topology:
         if key not in exchanges or not session.may_see(Resource.EXCHANGE, key):
             if wanted.name.startswith(_RESERVED):
                 raise AmqpError(Code.ACCESS_REFUSED, f"exchange name '{wanted.name}' contains reserved prefix 'amq.*'")
-            request = _declare_exchange_request(key, wanted)
+            request = _declare_exchange_request(key, wanted.for_cluster_version(self._cluster.image.cluster_version))
             alternate = session.vhost.broker_name(wanted.arguments.get("alternate-exchange", ""))
             await session.require_and_audit_denial(
                 Permission(rpc_methods.DECLARE_EXCHANGE, request), permissions.to_publish(alternate)

@@ -38,7 +38,7 @@ from raftmq.server.definitions.rabbitmq.purge_permission import (
     purging_rule,
     without_purging,
 )
-from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources
+from raftmq.server.definitions.resource_loader import load_resources, queue_resource, vhost_resources, with_fallback
 from raftmq.v1 import admin_pb2, exchanges_pb2, rules_pb2
 
 
@@ -115,13 +115,14 @@ def exchange_resources(plan: Plan) -> Iterator[Resource]:
             name=key, kind=kind, alternate_exchange=exchange.alternate, label=exchange.declared.label, brief=True
         )
         settings = exchange_settings(kind, exchange.alternate)
-        yield Resource(
+        resource = Resource(
             f"exchange {key}",
             ("exchange", key),
             rpc_methods.DECLARE_EXCHANGE,
             constant_request_factory(declaration),
             settings,
         )
+        yield with_fallback(resource, declaration.label)
 
 
 def binding_resources(plan: Plan) -> Iterator[Resource]:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
+
+from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
+from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
 from raftmq.core.metadata.policy_definitions import CLASSIC
 from raftmq.core.metadata.validation import check_name
 from raftmq.definitions.passwords import Password
@@ -21,6 +26,7 @@ from raftmq.definitions.resources import (
     constant_request_factory,
     exchange_settings,
     user_resource,
+    without_ignored_arguments,
 )
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
@@ -181,7 +187,23 @@ def queue_resource(name: str, key: str, declared: Declaration) -> Resource:
     """Return a durable queue or a stream that is reported as `name`, and stored as the topic `key`."""
     request = partial(create_topic_request, key, declared)
     settings = {"amqp_settings": declared.label}
-    return Resource(f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, request, settings)
+    return with_fallback(
+        Resource(f"queue {name}", ("topic", key), rpc_methods.CREATE_TOPIC, request, settings), declared.label
+    )
+
+
+def with_fallback(resource: Resource, label: str) -> Resource:
+    """Let an older cluster create a queue, exchange or binding without the ignored arguments in its `label`."""
+    if (older := without_ignored_arguments(label)) == label:
+        return resource
+
+    def build_request() -> Message:
+        request: Message = deepcopy(resource.request())
+        labelled = getattr(request, "binding", request)
+        setattr(labelled, "amqp_settings" if resource.kind == "topic" else "label", older)
+        return request
+
+    return replace(resource, fallback=(IGNORED_ARGUMENTS, replace(resource, request=build_request)))
 
 
 def _topic_resources(name: str, topic: TopicDefinition, *, holds_dead_letters: bool) -> Iterator[Resource]:

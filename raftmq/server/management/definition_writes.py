@@ -72,7 +72,9 @@ def _require_user_management(view: ClusterView) -> None:
 
 async def _apply(view: ClusterView, resources: Iterable[Resource]) -> list[Result]:
     """Create or update resources. Raises RaftmqError, but as in RabbitMQ not for a queue or exchange that differs."""
-    results = await apply_resources(_call(view), [*resources], update=True, in_bulk=True)
+    results = await apply_resources(
+        _call(view), [*resources], update=True, in_bulk=True, cluster_version=view.image.cluster_version
+    )
     raise_first_error(results)
     refused = [
         f"{result.resource.title}: {result.detail}"

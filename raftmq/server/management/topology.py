@@ -56,9 +56,8 @@ async def exchange_rows(view: ClusterView) -> list[Row]:
         if _is_visible(view, Resource.EXCHANGE, key):
             row = _exchange_row(view.vhosts[prefix_of(key)].name, exchange_declaration_of(exchange))
             if exchange.alternate:
-                row["arguments"]["alternate-exchange"] = exchange_declaration_of(
-                    view.image.exchanges[exchange.alternate]
-                ).name
+                alternate = exchange_declaration_of(view.image.exchanges[exchange.alternate])
+                row["arguments"].setdefault("alternate-exchange", alternate.name)
             if exchange.policy is not None:
                 row["policy"] = exchange.policy.name
             rows[row["vhost"], row["name"]] = row
@@ -67,7 +66,7 @@ async def exchange_rows(view: ClusterView) -> list[Row]:
 
 def _exchange_row(vhost: str, declared: Declaration) -> Row:
     flags = {name: getattr(declared, name) for name in ("name", "type", "durable", "auto_delete", "internal")}
-    return {"vhost": vhost, **flags, "arguments": dict(declared.arguments)}
+    return {"vhost": vhost, **flags, "arguments": declared.all_arguments}
 
 
 async def binding_rows(view: ClusterView) -> list[Row]:
@@ -185,7 +184,7 @@ def vhost_metadata(view: ClusterView, vhost: VirtualHost) -> Row:
 
 def _exported_arguments(view: ClusterView, topic: TopicRecord) -> Row:
     """Return a queue's arguments, with its type if an import would otherwise apply another default type."""
-    arguments = dict(effective_declaration(topic).original.arguments)
+    arguments = effective_declaration(topic).original.all_arguments
     if virtual_hosts.default_queue_type(view.image, view.vhosts[prefix_of(topic.name)]) == QUORUM:
         arguments.setdefault("x-queue-type", CLASSIC)
     return arguments

@@ -7,8 +7,20 @@ from urllib.parse import quote, unquote_plus
 
 from pydantic import BaseModel
 
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.core.metadata.cross_protocol_queues import AMQP, was_created_by
+from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX
+from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
-from raftmq.protocols.amqp.declarations import BUILT_IN, build_binding
+from raftmq.errors import InvalidArgument
+from raftmq.protocols.amqp.declarations import (
+    BUILT_IN,
+    Declaration,
+    build_binding,
+    parse_exchange_declaration,
+    parse_queue_declaration,
+    parse_stored_declaration,
+)
 from raftmq.server.management import topology
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.server.management.write_requests import FieldTable, Reply, amqp_channel, created_unless, parse_body
@@ -34,9 +46,32 @@ def exchange_name(in_path: str) -> str:
     return "" if in_path == DEFAULT_EXCHANGE else in_path
 
 
+def _require_storable(view: ClusterView, wanted: Declaration, arguments: Row, obstacle: str = "") -> None:
+    """Raise InvalidArgument if a new queue or exchange would not be read back with all its `arguments`. Terraform would
+    replace it in every run, and so delete its messages."""
+    if view.image.cluster_version < IGNORED_ARGUMENTS:
+        obstacle = f"that needs cluster version {IGNORED_ARGUMENTS} ('raftmq cluster upgrade' raises it)"
+    elif wanted.all_arguments != arguments:
+        obstacle = f"the declaration would exceed {LABEL_BYTES_MAX} bytes"
+    if obstacle and (names := sorted(arguments.keys() - wanted.arguments.keys())):
+        raise InvalidArgument(
+            f"cannot store {', '.join(names)[:200]}, because {obstacle}. Leave out these arguments, which have no effect",
+            field="arguments",
+        )
+
+
 async def declare_queue(view: ClusterView, name: str) -> Reply:
     queue = parse_body(view, _Queue)
-    existed = view.amqp.node.queues.target(view.vhost.broker_name(name)) is not None
+    key = view.vhost.broker_name(name)
+    existed = view.amqp.node.queues.target(key) is not None
+    wanted = parse_queue_declaration(name, queue.durable, False, queue.auto_delete, queue.arguments, view.vhost)
+    is_visible = view.client.may_see(Resource.TOPIC, key)
+    if is_visible and (topic := view.image.topics.get(key)) is not None:
+        if parse_stored_declaration(topic.settings.amqp_settings) is None:
+            is_labelled = wanted.is_stream or was_created_by(topic, AMQP)
+            _require_storable(view, wanted, queue.arguments, "" if is_labelled else "another protocol owns this topic")
+    elif not (is_visible and existed):
+        _require_storable(view, wanted, queue.arguments)
     async with amqp_channel(view) as channel:
         await channel.call("queue.declare", name=name, **dict(queue))
     return created_unless(existed)
@@ -58,9 +93,15 @@ async def purge_queue(view: ClusterView, name: str) -> Reply:
 
 async def declare_exchange(view: ClusterView, name: str) -> Reply:
     exchange = parse_body(view, _Exchange)
+    key = view.vhost.broker_name(name)
+    existed = name in BUILT_IN or key in view.image.exchanges
+    if not (existed and view.client.may_see(Resource.EXCHANGE, key)):
+        flags = exchange.durable, exchange.auto_delete, exchange.internal
+        wanted = parse_exchange_declaration(name, exchange.type, *flags, exchange.arguments, view.vhost)
+        _require_storable(view, wanted, exchange.arguments)
     async with amqp_channel(view) as channel:
         await channel.call("exchange.declare", name=exchange_name(name), **dict(exchange))
-    return created_unless(name in BUILT_IN or view.vhost.broker_name(name) in view.image.exchanges)
+    return created_unless(existed)
 
 
 async def delete_exchange(view: ClusterView, name: str) -> Reply:

@@ -16,7 +16,6 @@ from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
-from raftmq.core.exchanges.consistent_hash import HASH_HEADER, HASH_PROPERTY
 from raftmq.core.metadata.applied_policy import AppliedPolicy
 from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.core.metadata.image import MetadataImage
@@ -313,7 +312,7 @@ class _Planner:
         return declarations.parse_queue_declaration(name, True, False, False, usable)
 
     def _supported_arguments(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
-        """Return the queue arguments that the AMQP listener supports, and list the others in the import report."""
+        """Return the queue arguments that the AMQP listener accepts, and report those that are invalid or have no effect."""
         supported = {}
         beside = {"x-queue-type": "stream"} if arguments.get("x-queue-type") == "stream" else {_DEAD_EXCHANGE: ""}
         for name, value in arguments.items():
@@ -324,9 +323,8 @@ class _Planner:
             except AmqpError:
                 self._report_skipped("arguments", UNKNOWN, shown)
                 continue
-            if name in taken.arguments:
-                supported[name] = value
-            else:
+            supported[name] = value
+            if name not in taken.arguments:
                 self._report_skipped("arguments", NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
         return supported
 
@@ -341,9 +339,7 @@ class _Planner:
             self._report_skipped("exchanges", TEMPORARY, exchange.name)
         elif self._is_name_available(exchange, "exchanges", self._exchanges):
             arguments = {
-                name: value
-                for name, value in exchange.arguments.items()
-                if name in (HASH_HEADER, HASH_PROPERTY) or _is_supported_exchange_argument(name, value)
+                name: value for name, value in exchange.arguments.items() if _is_valid_exchange_argument(name, value)
             }
             try:
                 declared = self._exchanges[self._to_broker_name(exchange.name)] = (
@@ -410,9 +406,9 @@ class _Planner:
         self._plan.bindings[source, binding] = bound
 
 
-def _is_supported_exchange_argument(name: str, value: Any) -> bool:
-    """Return whether the AMQP listener supports this exchange argument."""
+def _is_valid_exchange_argument(name: str, value: Any) -> bool:
     try:
-        return bool(declarations.parse_exchange_declaration("", "direct", True, False, False, {name: value}).arguments)
+        declarations.parse_exchange_declaration("", "direct", True, False, False, {name: value})
     except AmqpError:
         return False
+    return True
