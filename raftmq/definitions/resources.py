@@ -123,4 +123,5 @@ def without_ignored_arguments(label: str) -> str:
 def binding_identity(exchange: str, binding: exchanges_pb2.Binding) -> Identity:
     headers = sorted((header.name, header.value) for header in binding.headers)
     is_any = binding.match == exchanges_pb2.HEADER_MATCH_ANY
-    return "binding", exchange, binding.topic, binding.exchange, binding.routing_key, is_any, binding.label, *headers
+    label = without_ignored_arguments(binding.label)
+    return "binding", exchange, binding.topic, binding.exchange, binding.routing_key, is_any, label, *headers

@@ -293,7 +293,7 @@ WITHOUT_EFFECT = frozenset({
 
 
 def _validate_arguments(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
-    """Validate and return the ``x-`` arguments that have a validation rule. Like RabbitMQ, ignore all others."""
+    """Validate and return the ``x-`` arguments that have a validation rule. Like RabbitMQ, accept all others."""
     for name, value in arguments.items():
         if name in rules and not rules[name](value):
             raise precondition_failed(f"invalid arg '{name}' for {of}: {value!r} is not supported")

@@ -27,6 +27,7 @@ import structlog
 from raftmq.common.ids import NodeId
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata import incarnations, virtual_hosts
+from raftmq.core.metadata.exchanges import ExchangeKind
 from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
@@ -36,11 +37,18 @@ from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.amqp.declarations import HOLDING_QUEUE, Declaration, parse_stored_declaration
 from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.effective_arguments import with_matching_policy
+from raftmq.protocols.amqp.match_spellings import all_spellings
 from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queues.queue_interface import ELSEWHERE, Queue
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.streams.stream_delivery import Stream
-from raftmq.protocols.amqp.transient.cluster_registry import QueueHome, TransientQueueDirectory, exchange_of_binding
+from raftmq.protocols.amqp.transient.cluster_registry import (
+    QueueHome,
+    TransientQueueDirectory,
+    exchange_of_binding,
+    parse_binding,
+    serialize_binding,
+)
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import PeerPublisher, RemoteQueue
@@ -303,6 +311,11 @@ class Queues:
 
         Raise PreconditionFailed at the node's limit.
         """
+        exchange, binding = parse_binding(text, queue.key)
+        record = self._context.cluster.image.exchanges.get(exchange)
+        if record is not None and record.kind is ExchangeKind.HEADERS:
+            texts = (serialize_binding(exchange, one) for one in all_spellings(binding))
+            text = next((one for one in texts if one in queue.bindings), text)
         if queue.is_gone or (text in queue.bindings) == is_bound:
             await self._gossip.sync()
             return

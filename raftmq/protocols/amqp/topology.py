@@ -18,8 +18,8 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata import cross_protocol_queues, streams, virtual_hosts
-from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
-from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE
+from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord, check_binding
+from raftmq.core.metadata.feature_gates import DURABLE_AUTO_DELETE, IGNORED_ARGUMENTS
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.errors import (
     AlreadyExists,
@@ -43,6 +43,7 @@ from raftmq.protocols.amqp.declarations import (
     parse_stored_declaration,
 )
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
+from raftmq.protocols.amqp.match_spellings import all_spellings, with_spelling
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, GENERATED, Queues
 from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
@@ -508,6 +509,10 @@ class Topology:
                 raise
             return
         binding = _build_binding(source, request.key, request.arguments, key, to_queue=to_queue)
+        if source.kind is ExchangeKind.HEADERS:
+            if self._cluster.image.cluster_version >= IGNORED_ARGUMENTS:
+                binding = with_spelling(source.kind, binding, request.arguments)
+            binding = next((one for one in all_spellings(binding) if one in source.bindings), binding)
         if isinstance(queue, MemoryQueue):
             await self._queues.bind(queue, serialize_binding(source.name, binding), is_bound=is_bound)
         elif queue is not None and (remote := _as_remote_queue(queue)) is not None:

@@ -29,6 +29,7 @@ from raftmq.definitions.resources import (
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.exchanges import binding_to_proto
 from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
+from raftmq.protocols.amqp.match_spellings import with_spelling
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import NO_PURGE, AccessPlan, PlannedUser, access_plan_of
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
@@ -127,13 +128,15 @@ def exchange_resources(plan: Plan) -> Iterator[Resource]:
 
 def binding_resources(plan: Plan) -> Iterator[Resource]:
     for (source, binding), bound in plan.bindings.items():
-        bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(binding), brief=True)
-        yield Resource(
+        spelled = with_spelling(plan.exchanges[source].declared.kind, binding, bound.arguments)
+        bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(spelled), brief=True)
+        resource = Resource(
             f"binding {bound} in {plan.vhost.name}",
             binding_identity(source, bind.binding),
             rpc_methods.BIND,
             constant_request_factory(bind),
         )
+        yield with_fallback(resource, spelled.label)
 
 
 def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identity]) -> str:

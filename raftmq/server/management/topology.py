@@ -21,6 +21,7 @@ from raftmq.core.metadata.streams import is_stream
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
 from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_declaration_of
 from raftmq.protocols.amqp.durable.durable_queues import effective_declaration
+from raftmq.protocols.amqp.match_spellings import as_spelled, usual_match
 from raftmq.protocols.amqp.wire import field_tables
 from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.management.cluster_view import ClusterView, Row
@@ -123,7 +124,7 @@ def _binding_row(vhost: str, source: str, destination: str, binding: Binding) ->
         "destination": destination,
         "destination_type": "queue" if binding.topic else "exchange",
         "routing_key": key,
-        "arguments": arguments,
+        "arguments": as_spelled(binding, arguments),
         "properties_key": properties_key(key, arguments),
     }
 
@@ -145,8 +146,7 @@ def routing_key_and_arguments(binding: Binding) -> tuple[str, Row]:
         key, arguments = str(label.get("key", key)), {**label.get("arguments", {})}
     if binding.headers:
         headers = {name: _decode_header_value(value) for name, value in binding.headers if name != "x-match"}
-        with_x = "-with-x" if any(name.startswith("x-") for name in headers) else ""
-        arguments |= headers | {"x-match": ("any" if binding.any else "all") + with_x}
+        arguments |= headers | {"x-match": usual_match(binding)}
     return key, arguments
 
 

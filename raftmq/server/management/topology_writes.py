@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.cross_protocol_queues import AMQP, was_created_by
-from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX
+from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX, ExchangeKind
 from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import InvalidArgument
@@ -21,9 +21,12 @@ from raftmq.protocols.amqp.declarations import (
     parse_queue_declaration,
     parse_stored_declaration,
 )
+from raftmq.protocols.amqp.match_spellings import usual_match
 from raftmq.server.management import topology
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
 from raftmq.server.management.write_requests import FieldTable, Reply, amqp_channel, created_unless, parse_body
+
+_TOO_OLD = f"that needs cluster version {IGNORED_ARGUMENTS} ('raftmq cluster upgrade' raises it)"
 
 
 class _Queue(BaseModel):
@@ -50,12 +53,12 @@ def _require_storable(view: ClusterView, wanted: Declaration, arguments: Row, ob
     """Raise InvalidArgument if a new queue or exchange would not be read back with all its `arguments`. Terraform would
     replace it in every run, and so delete its messages."""
     if view.image.cluster_version < IGNORED_ARGUMENTS:
-        obstacle = f"that needs cluster version {IGNORED_ARGUMENTS} ('raftmq cluster upgrade' raises it)"
+        obstacle = _TOO_OLD
     elif wanted.all_arguments != arguments:
         obstacle = f"the declaration would exceed {LABEL_BYTES_MAX} bytes"
     if obstacle and (names := sorted(arguments.keys() - wanted.arguments.keys())):
         raise InvalidArgument(
-            f"cannot store {', '.join(names)[:200]}, because {obstacle}. Leave out these arguments, which have no effect",
+            f"cannot store {', '.join(names)[:200]}, because {obstacle}. Leave out arguments that have no effect",
             field="arguments",
         )
 
@@ -111,10 +114,23 @@ async def delete_exchange(view: ClusterView, name: str) -> Reply:
     return Reply()
 
 
+def _require_usual_match(view: ClusterView, source: str, arguments: Row) -> None:
+    """Raise InvalidArgument if a binding would be read back with another ``x-match``."""
+    key = view.vhost.broker_name(source)
+    exchange = view.image.exchanges.get(key) if view.client.may_see(Resource.EXCHANGE, key) else None
+    if BUILT_IN.get(source) == "headers" or (exchange is not None and exchange.kind is ExchangeKind.HEADERS):
+        usual = usual_match(build_binding(ExchangeKind.HEADERS, "", arguments))
+        if usual != arguments.get("x-match"):
+            advice = f"Set it to {usual!r}" if usual else "Leave it out"
+            raise InvalidArgument(f"cannot store x-match as given, because {_TOO_OLD}. {advice}", field="arguments")
+
+
 async def bind(kind: str, view: ClusterView, source: str, destination: str) -> Reply:
     """Bind a destination of the `kind` "queue" or "exchange". The reply's Location ends with the key for deleting."""
     binding = parse_body(view, _Binding)
     key, arguments = binding.routing_key, binding.arguments
+    if view.image.cluster_version < IGNORED_ARGUMENTS:
+        _require_usual_match(view, source, arguments)
     async with amqp_channel(view) as channel:
         await channel.call(f"{kind}.bind", name=destination, source=exchange_name(source), key=key, arguments=arguments)
     if (exchange := view.core.controller.image.exchanges.get(view.vhost.broker_name(source))) is not None:

@@ -312,7 +312,7 @@ class _Planner:
         return declarations.parse_queue_declaration(name, True, False, False, usable)
 
     def _supported_arguments(self, arguments: Mapping[str, Any], queue: str) -> dict[str, Any]:
-        """Return the queue arguments that the AMQP listener accepts, and report those that are invalid or have no effect."""
+        """Return the valid queue arguments, and report those that are invalid or have no effect."""
         supported = {}
         beside = {"x-queue-type": "stream"} if arguments.get("x-queue-type") == "stream" else {_DEAD_EXCHANGE: ""}
         for name, value in arguments.items():
