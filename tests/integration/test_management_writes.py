@@ -133,6 +133,65 @@ async def test_terraform_finds_and_deletes_each_binding_by_its_location(broker: 
 
 
 @in_module_loop
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        ("queues", {"durable": True, "arguments": {"x-queue-type": "classic", "x-queue-mode": "lazy"}}),
+        ("queues", {"durable": False, "arguments": {"x-queue-type": "classic", "x-queue-mode": "lazy"}}),
+        (
+            "queues",
+            {"durable": True, "auto_delete": True, "arguments": {"x-queue-type": "classic", "x-expires": 10**6}},
+        ),
+        ("queues", {"durable": True, "arguments": {"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}}),
+        ("queues", {"durable": True, "arguments": {"x-queue-type": "stream", "x-initial-cluster-size": 1}}),
+        ("exchanges", {"durable": False, "auto_delete": True, "type": "topic", "arguments": {"hash-header": "id"}}),
+    ],
+)
+async def test_terraform_reads_back_what_it_declared(broker: Node, kind: str, body: dict[str, Any]) -> None:
+    first = body | {"arguments": body["arguments"] | {"owner": ["é", 1.5, True]}}
+    await broker.write(f"PUT {kind}/shop/one", first)
+    await broker.write(f"PUT {kind}/shop/one", body | {"arguments": body["arguments"] | {"owner": "x" * 5_000}})
+    row = await broker.get(f"{kind}/shop/one")
+    assert {name: row[name] for name in first} == first
+
+
+@in_module_loop
+@pytest.mark.extended
+@pytest.mark.parametrize("durable", [True, False])
+async def test_terraform_reads_back_x_match_as_it_was_spelled(broker: Node, durable: bool) -> None:
+    await broker.write("PUT queues/shop/jobs", {"durable": durable})
+    path = "bindings/shop/e/amq.headers/q/jobs"
+    for arguments in ({"a": "b"}, {"x-match": "all"}, {"x-match": "any-with-x", "a": 1}, {"x-match": "all", "x-a": 1}):
+        await broker.write(f"POST {path}", {"routing_key": "k", "arguments": arguments})
+        key = unquote(broker.location.rpartition("/")[2])
+        assert [(row["properties_key"], row["arguments"]) for row in await broker.get(path)] == [(key, arguments)]
+        await broker.write(f"DELETE {path}/{quote(key, safe='')}")
+    assert await broker.get(path) == []
+
+
+@in_module_loop
+@pytest.mark.extended
+async def test_export_has_the_ignored_arguments_of_an_import_and_another_import_does_not_compare_them(
+    node: Node,
+) -> None:
+    def export(arguments: dict[str, Any], match: dict[str, str]) -> dict[str, Any]:
+        return {
+            "queues": [queue("jobs", arguments)],
+            "exchanges": [exchange("events", "headers", arguments)],
+            "bindings": [binding("events", "jobs") | {"arguments": {"a": "b", **match}}],
+        }
+
+    await node.write("PUT vhosts/copy", {})
+    await node.write("POST definitions/copy", export({"x-queue-mode": "lazy"}, {}))
+    assert await node.write("POST definitions/copy", export({}, {"x-match": "all"})) is None, "there is no warning"
+    exported = await node.get("definitions/copy")
+    arguments = [row["arguments"] for kind in ("queues", "exchanges", "bindings") for row in exported[kind]]
+    assert arguments == [{"x-queue-mode": "lazy"}, {"x-queue-mode": "lazy"}, {"a": "b"}]
+    await node.write("DELETE vhosts/copy")
+
+
+@in_module_loop
 async def test_nservicebus_sees_the_delivery_limit_and_lifts_it(broker: Node) -> None:
     assert (await broker.get("overview"))["rabbitmq_version"].startswith("4.")
     await broker.write("PUT queues/shop/sales", QUORUM)
@@ -241,6 +300,8 @@ async def test_permission_replaces_the_previous_one_and_an_equal_password_keeps_
     [
         (f"PUT queues/%2F/{'q' * 256}", {}, "longer than 255 bytes"),
         ("PUT queues/%2F/q", {"arguments": {"x-max-length": 2**64}}, "more than 64 bits"),
+        ("PUT queues/%2F/q", {"arguments": {"note": "x" * 5_000}}, "cannot store note"),
+        ("PUT exchanges/%2F/e", {"arguments": {"note": "x" * 5_000}}, "would exceed 4096 bytes"),
         ("PUT queues/%2F/q", {"durable": "maybe"}, "durable"),
         ("PUT queues/%2F/q", [], "JSON object"),
         ("PUT queues/%2F/q", b'{"arguments": {"a": "\\ud800"}}', "not valid JSON"),

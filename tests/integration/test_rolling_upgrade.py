@@ -16,12 +16,15 @@ import yaml
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
+from raftmq.config import load as load_config
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, MIN_VERSION
 from raftmq.testing.chaos.verdict import RunOutcome
 from raftmq.testing.cluster_launcher import running_cluster
-from tests.integration.clusters import configuration, show_logs
+from tests.integration.clusters import configuration, free_ports, show_logs
 from tests.integration.workload import until
+from tests.protocols.amqp.client import dialled
 from tests.support.integration import released_data
+from tests.support.integration.management_api import Node
 from tests.support.releases import RELEASES, Release
 from tests.testing.chaos import short_runs
 
@@ -173,6 +176,53 @@ async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(release, 
             stored = [int(record.value) for record in orders if record.partition == partition]
             assert stored == list(range(partition, load.ordered, 3))
         assert sorted(int(record.value) for record in await read(client, "bills")) == list(range(load.ordered))
+
+
+async def test_ignored_amqp_arguments_are_stored_only_once_no_node_can_be_downgraded(tmp_path, released_python):
+    ports = dict(zip(("client_port", "peer_port", "http_port", "amqp_port"), free_ports(4), strict=True))
+    (file := tmp_path / "cluster.yml").write_text(
+        yaml.safe_dump({"cluster": "old", "nodes": [{"id": 1, "data": "n1", **ports}]})
+    )
+    cluster = LocalCluster(load_config(file), config_file=file, python=released_python)
+    api = Node(f"http://127.0.0.1:{ports['http_port']}", login="guest:guest")
+    limit = {"x-max-length": 5}
+    lazy = {"arguments": limit | {"x-queue-mode": "lazy"}}
+    writes = [
+        ("PUT queues/%2F/put", lazy),
+        ("PUT exchanges/%2F/put", lazy),
+        ("POST bindings/%2F/e/amq.headers/q/declared", {"arguments": {"a": "b"}}),
+    ]
+    async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
+        await cluster.stop(1)
+        cluster.python = sys.executable
+        await cluster.start(1)
+        await cluster.wait_ready()
+        async with dialled(ports["amqp_port"]) as amqp:
+            await amqp.open("guest", "guest")
+            await amqp.declare("declared", x_max_length=5, x_queue_mode="lazy")
+            await amqp.exchange("declared", "headers", **lazy)
+            await amqp.bind("declared", "declared", arguments={"a": "b"})
+        imported = {"name": "imported", "type": "headers", **lazy}
+        bound = {"source": "imported", "destination": "imported", "destination_type": "queue", "arguments": {"a": "b"}}
+        await api.write(
+            "POST definitions/%2F",
+            {"queues": [imported | {"type": "classic"}], "exchanges": [imported], "bindings": [bound]},
+        )
+        await api.write("PUT queues/%2F/declared", lazy)
+        for line, body in writes:
+            method, path = line.split()
+            status, reply = await api.request(path, None, method, body)
+            assert (status, "needs cluster version 17" in reply["reason"]) == (400, True)
+        exchanges = await client.exchanges.list()
+        labels = [topic.amqp_settings for topic in await client.admin.list_topics()]
+        labels += [one.label for exchange in exchanges for one in (exchange, *exchange.bindings)]
+        assert (len(labels), [label for label in labels if "ignored" in label]) == (6, [])
+
+        await client.cluster.raise_version(CLUSTER_VERSION)
+        for line, body in writes:
+            await api.write(line, body)
+        await client.admin.create_topic("native")
+        assert await api.status("PUT queues/%2F/native", {"arguments": {"x-queue-mode": "lazy"}}) == 400
 
 
 async def test_chaos_upgrade_from_a_previous_release_passes_and_raises_the_cluster_version(
