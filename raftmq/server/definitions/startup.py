@@ -12,7 +12,7 @@ from raftmq.common.auth.principals import NODE
 from raftmq.core.metadata.feature_gates import APPLIED_DEFINITIONS, MIN_VERSION
 from raftmq.definitions.apply import ResourceState, Result, apply_resources
 from raftmq.definitions.resources import Resource, identity_digest
-from raftmq.errors import NotReady, RaftmqError
+from raftmq.errors import RaftmqError
 from raftmq.node.client_context import ClientContext
 from raftmq.node.controller.applied_definitions import remember_definitions
 from raftmq.node.controller.controller import Controller
@@ -39,17 +39,20 @@ async def apply_at_start(node_core: NodeCore, counts: CallCounts, resources: Seq
     controller = node_core.controller
     unrecorded: list[str] = []
     pause_s = PAUSE_FIRST_S
+
+    def is_formed() -> bool:
+        """A new cluster has no version yet, which decides what can be stored."""
+        return controller.is_current() and controller.image.cluster_version >= MIN_VERSION
+
     while True:
-        while not (controller.is_current() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
+        while not (is_formed() and await controller.catch_up(CATCH_UP_MS)):  # noqa: ASYNC110  no event
             await asyncio.sleep(PAUSE_FIRST_S)
         try:
-            if (version := controller.image.cluster_version) < MIN_VERSION:
-                raise NotReady(f"the cluster version is still {version}")  # It decides what can be stored.
             results = await apply_resources(
                 partial(context.call, retry=True),
                 resources,
                 applied=controller.image.applied_definitions,
-                cluster_version=version,
+                cluster_version=controller.image.cluster_version,
             )
             _log_results(results)
             unrecorded += [
