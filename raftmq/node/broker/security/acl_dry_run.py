@@ -21,6 +21,7 @@ from raftmq.common.rpc import AnyRpc
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, Unauthenticated
 from raftmq.node.broker.security.exemptions import is_exempt
+from raftmq.node.broker.security.label_permissions import LABEL_DESTINATIONS
 
 ADMINISTRATORS = ("admin",)
 """The administrators in the section that ``raftmq init --tls`` writes."""
@@ -66,6 +67,10 @@ class AclDryRun:
                         self._record_last_seen(self._missing_permissions, missing, MISSING_MAX)
             except InvalidArgument, Unauthenticated:
                 pass  # too many names, which the method rejects anyway, or a login too old for this call
+        for need, name in LABEL_DESTINATIONS[method](request) if method in LABEL_DESTINATIONS else ():
+            if not self._permissions.allowed_operations(caller, need.resource, name) & need.operation_bit:
+                missing = caller.name, need.resource, name[:NAME_CHARACTERS], need.operation_bit
+                self._record_last_seen(self._missing_permissions, missing, MISSING_MAX)
 
     def _record_last_seen[KeyT](self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
         seen[what] = self._clock()

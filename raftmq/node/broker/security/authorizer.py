@@ -27,6 +27,7 @@ from raftmq.errors import (
     Unauthenticated,
 )
 from raftmq.node.broker.security.exemptions import is_exempt
+from raftmq.node.broker.security.label_permissions import LABEL_DESTINATIONS
 from raftmq.node.broker.security.redaction import redact_error, redact_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
@@ -70,6 +71,11 @@ class Authorizer:
                         caller, need.resource, name
                     )
                     raise _denial_error(caller, need, field, name, is_known=is_known)
+        if method in LABEL_DESTINATIONS:
+            for need, name in LABEL_DESTINATIONS[method](request):
+                if not self.permissions.allowed_operations(caller, need.resource, name) & need.operation_bit:
+                    self._audit_denial(method, caller, "PERMISSION_DENIED", _resource_label(need, name))
+                    raise _denial_error(caller, need, need.field, name, is_known=False)
         if method is rpc_methods.PRODUCE and (producer := request.batch.header.producer_id):
             self.expect_producer_owner(caller, producer, "batch.header.producer_id")
         if method.is_transactional and request.HasField("transaction"):
