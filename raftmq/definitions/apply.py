@@ -19,6 +19,9 @@ from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, Ra
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import plans_pb2
 
+_KINDS_TO_RESOLVE = {"binding": {"topic"}}
+"""The other kinds of resources that ``Resource.resolve`` looks up for each kind."""
+
 
 class ResourceState(Enum):
     UNCHANGED = "unchanged"
@@ -88,6 +91,7 @@ async def apply_resources(
     """
     if inventory is None:
         inventory = await list_existing_resources(call, _kinds_to_list(resources))
+    resources = [resource.resolve(inventory) if resource.resolve else resource for resource in resources]
     if any(resource.fallback and resource.identity not in inventory for resource in resources):
         version = cluster_version or await find_cluster_version(call)
         resources = [one.fallback[1] if one.fallback and version < one.fallback[0] else one for one in resources]
@@ -109,6 +113,8 @@ async def apply_resources(
             result = await _update(call, result, inventory, may_delete_messages(resource), awaited, dry_run=dry_run)
         elif result.state is ResourceState.MISSING and kind == "policy" and (first := missing_policies.get(name)):
             result = Result(resource, first.state, f"{first.resource.title} must be created first", is_blocked=True)
+        elif result.state is ResourceState.MISSING and resource.obstacle:
+            result = Result(resource, ResourceState.DIFFERENT, resource.obstacle, is_blocked=True)
         elif result.state is ResourceState.MISSING and resource.conflict and (conflict := resource.conflict(inventory)):
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
         elif result.state is ResourceState.MISSING:
@@ -142,6 +148,8 @@ def _kinds_to_list(resources: Sequence[Resource]) -> set[str]:
     kinds = {resource.kind for resource in resources}
     if any(resource.conflict for resource in resources):
         kinds |= {"user", "acls", "group", "topic"}
+    for kind in {resource.kind for resource in resources if resource.resolve}:
+        kinds |= _KINDS_TO_RESOLVE.get(kind, set())
     return kinds
 
 

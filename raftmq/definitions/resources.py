@@ -19,6 +19,8 @@ from raftmq.v1 import admin_pb2, exchanges_pb2, rules_pb2
 
 Identity = tuple[object, ...]
 """Identifies a resource in a cluster. The first item is its kind."""
+Existing = Mapping[Identity, Mapping[str, Value]]
+"""The resources of a cluster, with their settings."""
 
 
 @frozen
@@ -40,6 +42,10 @@ class Resource:
     """Whether a cluster that lacks the resource behaves as it says, so that there is nothing to create."""
     fallback: tuple[int, Resource] | None = None
     """The cluster version that `request` needs, and the resource to create instead in an older cluster."""
+    resolve: Callable[[Existing], Resource] | None = field(default=None, repr=False)
+    """Returns the resource to apply instead, with what the file leaves open taken from the cluster."""
+    obstacle: str = ""
+    """Why the resource cannot be created."""
 
     @property
     def kind(self) -> str:

@@ -13,9 +13,11 @@ from raftmq.common.auth.acl_rules import EVERYONE, Rule, rule_to_proto
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata.cross_protocol_queues import AMQP
+from raftmq.core.metadata.exchanges import Binding, ExchangeKind
 from raftmq.core.metadata.policies import PolicySet, validate_policy
 from raftmq.core.metadata.policy_definitions import QUORUM, STORAGE_KEYS, decode
 from raftmq.definitions.resources import (
+    Existing,
     Identity,
     Resource,
     acl_identities,
@@ -32,7 +34,13 @@ from raftmq.protocols.amqp.effective_arguments import EffectiveDeclaration
 from raftmq.protocols.amqp.match_spellings import with_spelling
 from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import NO_PURGE, AccessPlan, PlannedUser, access_plan_of
-from raftmq.server.definitions.rabbitmq.import_plan import Plan, plan_vhost_imports, skipped_global_definitions
+from raftmq.server.definitions.rabbitmq.export_schema import ExportedBinding
+from raftmq.server.definitions.rabbitmq.import_plan import (
+    Plan,
+    convert_binding,
+    plan_vhost_imports,
+    skipped_global_definitions,
+)
 from raftmq.server.definitions.rabbitmq.purge_permission import (
     ALREADY_ALTERS,
     adds_alter_access,
@@ -128,15 +136,46 @@ def exchange_resources(plan: Plan) -> Iterator[Resource]:
 
 def binding_resources(plan: Plan) -> Iterator[Resource]:
     for (source, binding), bound in plan.bindings.items():
-        spelled = with_spelling(plan.exchanges[source].declared.kind, binding, bound.arguments)
-        bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(spelled), brief=True)
-        resource = Resource(
-            f"binding {bound} in {plan.vhost.name}",
-            binding_identity(source, bind.binding),
-            rpc_methods.BIND,
-            constant_request_factory(bind),
-        )
-        yield with_fallback(resource, spelled.label)
+        yield _binding_resource(plan.vhost, bound, plan.exchanges[source].declared.kind, binding)
+    for bound in plan.external_bindings:
+        yield replace(_unresolved_binding(plan.vhost, bound), resolve=partial(_resolve_binding, plan, bound))
+
+
+def _binding_resource(vhost: VirtualHost, bound: ExportedBinding, kind: ExchangeKind, binding: Binding) -> Resource:
+    spelled = with_spelling(kind, binding, bound.arguments)
+    source = vhost.broker_name(bound.source)
+    bind = exchanges_pb2.BindRequest(exchange=source, binding=binding_to_proto(spelled), brief=True)
+    resource = Resource(
+        f"binding {bound} in {vhost.name}",
+        binding_identity(source, bind.binding),
+        rpc_methods.BIND,
+        constant_request_factory(bind),
+    )
+    return with_fallback(resource, spelled.label)
+
+
+def _unresolved_binding(vhost: VirtualHost, bound: ExportedBinding, obstacle: str = "") -> Resource:
+    title = f"binding {bound} in {vhost.name}"
+    return Resource(title, ("binding", title), rpc_methods.BIND, exchanges_pb2.BindRequest, obstacle=obstacle)
+
+
+def _resolve_binding(plan: Plan, bound: ExportedBinding, existing: Existing) -> Resource:
+    """Return a binding whose source or destination is not in the file. Its form depends on the type of its source."""
+    vhost = plan.vhost
+    for what, name in (("exchange", bound.source), (bound.destination_type, bound.destination)):
+        key = vhost.broker_name(name)
+        is_planned = key in (plan.queues if what == "queue" else plan.exchanges)
+        if not is_planned and ("topic" if what == "queue" else what, key) not in existing:
+            return _unresolved_binding(vhost, bound, f"the {what} {name} is neither in the file nor in the cluster")
+    source = vhost.broker_name(bound.source)
+    if (present := existing.get(("exchange", source))) is None:
+        kind = plan.exchanges[source].declared.kind
+    else:
+        kind = ExchangeKind[str(present["type"]).upper()]
+    try:
+        return _binding_resource(vhost, bound, kind, convert_binding(bound, kind, vhost))
+    except ValueError as error:
+        return _unresolved_binding(vhost, bound, str(error))
 
 
 def _policy_conflict(plan: Plan, policy: PolicySet, existing: Collection[Identity]) -> str:

@@ -22,7 +22,7 @@ from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.definitions.rabbitmq_resources import load_any_format
 from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
-from tests.rabbitmq.exports import binding, permission, policy, queue, user
+from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -139,3 +139,16 @@ def test_definitions_file_sets_a_vhosts_default_queue_type_but_reports_a_conflic
     request = admin_pb2.AlterVirtualHostRequest(name="typed", default_queue_type="classic")
     on_leader(cluster, call(rpc_methods.ALTER_VIRTUAL_HOST, request))
     assert states(cluster, tmp_path, file, call) == ["unchanged", "different"]
+
+
+def test_binding_may_name_what_only_the_cluster_has(cluster: FrontEndCluster, tmp_path: Path) -> None:
+    call = broker(cluster)
+    states(cluster, tmp_path, {"queues": [queue("old.q")], "exchanges": [exchange("old.e", "fanout")]}, call)
+    bindings = [binding("old.e", "old.q", "key"), binding("old.e", "new.q"), binding("amq.topic", "old.q", "#")]
+    export = {"queues": [queue("new.q")], "bindings": bindings}
+    assert states(cluster, tmp_path, export, call, in_bulk=True) == ["created"] * 5
+    assert states(cluster, tmp_path, export, call) == ["unchanged"] * 5
+    whole = {"queues": [queue("old.q")], "exchanges": [exchange("old.e", "fanout")], "bindings": bindings[:1]}
+    assert states(cluster, tmp_path, whole, call) == ["unchanged"] * 3
+    loose = [binding("old.e", "nowhere"), binding("nowhere", "old.q"), binding("old.e", "old.q", kind="exchange")]
+    assert states(cluster, tmp_path, {"bindings": loose}, call) == ["different"] * 3

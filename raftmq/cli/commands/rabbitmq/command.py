@@ -97,12 +97,14 @@ async def import_definitions(
             hint="remove the cause that is listed above, or import one into / with --vhost NAME --into /",
             code=ExitCode.REFUSED,
         )
-    if outcome.conflicts:
+    if any(what != "bindings" for what, _ in outcome.conflicts):
         raise CommandError(
             "some queues or exchanges already exist with settings that differ from the file",
             hint="remove them with 'raftmq topic delete' or 'raftmq exchange delete', then import again",
             code=ExitCode.REFUSED,
         )
+    if outcome.conflicts:
+        raise CommandError("some bindings in the file could not be created", code=ExitCode.REFUSED)
 
 
 def _collect_skipped_and_changed(

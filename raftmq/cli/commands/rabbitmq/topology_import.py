@@ -133,4 +133,13 @@ class _TopologyImporter:
             if ends & self._conflicting_objects:
                 plan.left_out.add("bindings", LOOSE, str(bound))
                 del plan.bindings[source, binding]
-        self._run.count("bindings", await self._run.apply(binding_resources(plan), self._inventory))
+        for bound in list(plan.external_bindings):
+            named = ("exchanges", bound.source), (f"{bound.destination_type}s", bound.destination)
+            if any((kind, plan.vhost.broker_name(name)) in self._conflicting_objects for kind, name in named):
+                plan.left_out.add("bindings", LOOSE, str(bound))
+                plan.external_bindings.remove(bound)
+        results = await self._run.apply(binding_resources(plan), self._inventory)
+        for result in results:
+            if result.is_blocked:
+                self._result.conflicts.add("bindings", result.detail, result.resource.title.removeprefix("binding "))
+        self._run.count("bindings", [result for result in results if not result.is_blocked])

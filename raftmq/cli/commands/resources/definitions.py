@@ -114,8 +114,9 @@ def _report(results: Sequence[Result], *, as_json: bool, suggests_update: bool) 
             ", ".join(f"{count} {state.value}" for state, count in counts.items()) or "the file is empty"
         )
     if counts[ResourceState.DIFFERENT] or counts[ResourceState.FAILED]:
+        may_update = any(one.state is ResourceState.DIFFERENT and not one.is_blocked for one in results)
         raise CommandError(
             "some definitions in the file differ from the cluster's, or could not be applied",
-            hint="--update changes existing settings" if suggests_update and counts[ResourceState.DIFFERENT] else "",
+            hint="--update changes existing settings" if suggests_update and may_update else "",
             code=ExitCode.REFUSED,
         )

@@ -17,7 +17,7 @@ from typing import Any
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.core.metadata.applied_policy import AppliedPolicy
-from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord, check_binding
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.policies import PolicySet, index_policies, matching_policies
 from raftmq.core.metadata.policy_definitions import (
@@ -49,7 +49,7 @@ TEMPORARY = "they are temporary, so applications declare them when they connect"
 NOT_NEEDED = "these RabbitMQ storage options are not needed: raftmq replicates all durable queues on disk"
 UNKNOWN = "raftmq does not support them, and rejects declarations that use them"
 NO_EQUAL = "raftmq has no equivalent"
-LOOSE = "their source or destination was skipped, or is not in the file"
+LOOSE = "their source or destination was skipped, or does not exist"
 _NO_ALTERNATE = "the alternate exchange is not imported, or would form a cycle"
 _ONLY_IMPORTED_QUEUES = (
     "a policy cannot dead-letter to the default exchange without a routing key, so only the imported queues do; "
@@ -122,6 +122,8 @@ class Plan:
     exchanges: dict[str, Exchange] = field(default_factory=dict)
     bindings: dict[tuple[str, Binding], ExportedBinding] = field(default_factory=dict)
     """The exported bindings, keyed by their exchange and their form in raftmq."""
+    external_bindings: list[ExportedBinding] = field(default_factory=list)
+    """The bindings whose source or destination is not in the file, and so must exist in the cluster."""
     left_out: Remarks = field(default_factory=Remarks)
     changed: Remarks = field(default_factory=Remarks)
     """The objects that are imported, but may behave differently in raftmq."""
@@ -386,24 +388,48 @@ class _Planner:
         if not source:
             return  # every queue is bound to the default exchange
         to_queue = bound.destination_type == "queue"
-        if source not in self._exchanges or to not in (self._plan.queues if to_queue else self._exchanges):
+        ends = (
+            ("exchange", bound.source, source in self._exchanges),
+            (bound.destination_type, bound.destination, to in (self._plan.queues if to_queue else self._exchanges)),
+        )
+        absent = [(kind, name) for kind, name, is_planned in ends if not is_planned]
+        if any(end in self._listed or end[1].startswith("amq.") for end in absent):
             self._report_skipped("bindings", LOOSE, str(bound))
             return
-        kind = self._exchanges[source].kind
-        arguments = {name: None if value == VOID else value for name, value in bound.arguments.items()}
-        topic, exchange = (to, "") if to_queue else ("", to)
-        try:
-            binding = declarations.build_binding(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
-            check_binding(ExchangeRecord(source, kind), binding)
-        except (AmqpError, InvalidArgument, OverflowError) as error:
-            self._report_skipped("bindings", str(error), str(bound))
-            return
-        if arguments != bound.arguments:
+        if source in self._exchanges:
+            try:
+                binding = convert_binding(bound, self._exchanges[source].kind, self._plan.vhost)
+            except ValueError as error:
+                self._report_skipped("bindings", str(error), str(bound))
+                return
+            if not absent:
+                self._plan.bindings[source, binding] = bound
+        if VOID in bound.arguments.values():
             why = f'"{VOID}" matches any value, because RabbitMQ exports a header without a value that way'
             self._plan.changed.add("bindings", why, str(bound))
         self._add_exchange(source)
-        self._add_exchange(exchange)
-        self._plan.bindings[source, binding] = bound
+        self._add_exchange("" if to_queue else to)
+        if absent:
+            self._plan.external_bindings.append(bound)
+
+    @cached_property
+    def _listed(self) -> set[tuple[str, str]]:
+        """The kind and name of each queue and exchange in the file, including those that are skipped."""
+        lists = ("queue", self._definitions.queues), ("exchange", self._definitions.exchanges)
+        return {(kind, item.name) for kind, items in lists for item in self._in_this_vhost(items)}
+
+
+def convert_binding(bound: ExportedBinding, kind: ExchangeKind, vhost: VirtualHost) -> Binding:
+    """Return the binding that raftmq stores for a source of the given kind. Raises ValueError."""
+    arguments = {name: None if value == VOID else value for name, value in bound.arguments.items()}
+    to = vhost.broker_name(bound.destination)
+    topic, exchange = (to, "") if bound.destination_type == "queue" else ("", to)
+    try:
+        binding = declarations.build_binding(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
+        check_binding(ExchangeRecord(vhost.broker_name(bound.source), kind), binding)
+    except (AmqpError, InvalidArgument, OverflowError) as error:
+        raise ValueError(str(error)) from None
+    return binding
 
 
 def _is_valid_exchange_argument(name: str, value: Any) -> bool:
