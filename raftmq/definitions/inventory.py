@@ -43,7 +43,7 @@ async def list_existing_resources(call: Call, kinds: Set[str]) -> Inventory:
             inventory["policy", policy.vhost, policy.name, policy.is_operator] = policy_settings(policy)
     if "user" in kinds:
         inventory |= {
-            ("user", user.name): {}
+            ("user", user.name): {"has_password": user.has_password}
             for user in (await call(rpc_methods.LIST_USERS, access_pb2.ListUsersRequest())).users
         }
     if "acls" in kinds:

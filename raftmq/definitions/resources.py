@@ -15,7 +15,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.rpc import AnyMethod
 from raftmq.common.settings_schema import Value
 from raftmq.definitions.passwords import Password
-from raftmq.v1 import admin_pb2, exchanges_pb2, rules_pb2
+from raftmq.v1 import access_pb2, admin_pb2, exchanges_pb2, rules_pb2
 
 Identity = tuple[object, ...]
 """Identifies a resource in a cluster. The first item is its kind."""
@@ -72,6 +72,13 @@ def constant_request_factory(request: object) -> Callable[[], Any]:
 def user_resource(name: str, password: Password) -> Resource:
     request = partial(password.set_user_request, name)
     return Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, request, password=password)
+
+
+def passwordless_user_resource(name: str) -> Resource:
+    """Return a user who must not have a password. It is only compared, because there is nothing to create."""
+    request = access_pb2.SetUserRequest
+    settings = {"has_password": False}
+    return Resource(f"user {name}", ("user", name), rpc_methods.SET_USER, request, settings, is_default=True)
 
 
 def acl_identities(rule: Rule) -> Iterator[Identity]:

@@ -73,6 +73,11 @@ def _changes(resource: Resource, changed: dict[str, Value]) -> list[plans_pb2.Ma
             )
         case "exchange", _:
             raise PreconditionFailed(f"an exchange cannot be changed, {_KEEPS_ITS_DECLARATION}: delete it first")
+        case "user", str(user) if "has_password" in changed:
+            raise PreconditionFailed(
+                f"the old password still works, and only 'raftmq user delete {user}' removes it. That also deletes the "
+                "user's access keys and allow rules, so apply the file again afterwards"
+            )
         case "topic", str(topic):
             partitions, replicas = (int(changed.pop(name, 0)) for name in ("partitions", "replicas"))
             changes = []

@@ -24,6 +24,7 @@ from raftmq.definitions.resources import (
     binding_identity,
     constant_request_factory,
     exchange_settings,
+    passwordless_user_resource,
     policy_settings,
     rules_among,
     user_resource,
@@ -233,6 +234,8 @@ def _user_and_acl_resources(plan: AccessPlan) -> Iterator[Resource]:
     for name, user in plan.users.items():
         if user.password is not None:
             yield imported_user_resource(name, user)
+        elif user.has_blank_password:
+            yield passwordless_user_resource(name)
         rules = list(user.rules.values())
         basic = without_purging(rules)
         if basic:

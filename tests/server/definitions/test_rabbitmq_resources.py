@@ -152,3 +152,21 @@ def test_binding_may_name_what_only_the_cluster_has(cluster: FrontEndCluster, tm
     assert states(cluster, tmp_path, whole, call) == ["unchanged"] * 3
     loose = [binding("old.e", "nowhere"), binding("nowhere", "old.q"), binding("old.e", "old.q", kind="exchange")]
     assert states(cluster, tmp_path, {"bindings": loose}, call) == ["different"] * 3
+
+
+@pytest.mark.parametrize("blank", [{"password_hash": ""}, {"password": ""}, user("blank", "")])
+def test_blank_password_differs_from_an_existing_password(
+    cluster: FrontEndCluster, tmp_path: Path, blank: dict[str, str]
+) -> None:
+    call = broker(cluster)
+    states(cluster, tmp_path, {"users": [user("blank", "a long secret")]}, call)
+    users = [blank | {"name": "blank"}, blank | {"name": "absent"}]
+    assert states(cluster, tmp_path, {"users": users}, call, update=True) == ["different", "unchanged"]
+    assert states(cluster, tmp_path, {"users": [{"name": "blank"}]}, call, update=True) == []
+
+
+def test_file_with_only_permissions_has_no_warning(tmp_path: Path) -> None:
+    (file := tmp_path / "export.json").write_text(json.dumps({"permissions": [permission("ann")]}))
+    warnings: list[str] = []
+    load_any_format(file, warnings.append)
+    assert warnings == []

@@ -64,6 +64,8 @@ class PlannedUser:
     is_administrator: bool = False
     """Whether the user has RabbitMQ's tag "administrator", and could therefore give itself any permission there."""
     rules: dict[tuple[Resource, str], Rule] = field(default_factory=dict)
+    has_blank_password: bool = False
+    """Whether the file turns password logins off, instead of only omitting the password."""
 
 
 @dataclass
@@ -98,11 +100,11 @@ class _AccessPlanner:
 
     def plan(self, all_users: bool) -> AccessPlan:
         permissions = [permission for permission in self._definitions.permissions if permission.vhost in self._vhosts]
-        # A user with permissions but no entry is authenticated in some other way, such as by a certificate.
+        # A user with permissions but no entry exists already, or is authenticated in some other way.
         users = {permission.user: User(name=permission.user) for permission in permissions}
-        users |= {user.name: user for user in self._definitions.users if all_users or user.name in users}
-        for user in users.values():
-            self._plan_user(user)
+        listed = {user.name: user for user in self._definitions.users if all_users or user.name in users}
+        for user in (users | listed).values():
+            self._plan_user(user, is_listed=user.name in listed)
         # As in RabbitMQ, the last entry for a user and a virtual host replaces earlier ones.
         for permission in {(permission.user, permission.vhost): permission for permission in permissions}.values():
             self._plan.left_out.add_unused_keys(permission, f"a permission of {permission.user}")
@@ -118,21 +120,20 @@ class _AccessPlanner:
                 self._plan.left_out.add("topic permissions", "their user is not imported", restriction.user)
         return self._plan
 
-    def _plan_user(self, user: User) -> None:
+    def _plan_user(self, user: User, *, is_listed: bool) -> None:
         plan = self._plan
         try:
             password = _password_of(user)
         except (ValueError, InvalidArgument) as error:
             plan.left_out.add("users", str(error), user.name)
             return
-        plan.users[user.name] = PlannedUser(password, "administrator" in user.tags)
+        is_blank = password is None and (user.password_hash is not None or user.password is not None)
+        plan.users[user.name] = PlannedUser(password, "administrator" in user.tags, has_blank_password=is_blank)
         plan.left_out.add_unused_keys(user, f"user {user.name}")
-        if password is None and (user.password_hash or user.password == ""):
-            why = "their password is blank, so they cannot log in with a password and need a client certificate"
-            plan.changed.add("users", why, user.name)
-        elif password is None:
-            plan.changed.add("users", "they have no password in the file, so they need a client certificate", user.name)
-        elif user.name == _GUEST:
+        if password is None and is_listed:
+            given = "their password is blank" if is_blank else "they have no password in the file"
+            plan.changed.add("users", f"{given}, so those who are new need a client certificate", user.name)
+        elif password is not None and user.name == _GUEST:
             plan.changed.add("users", "RabbitMQ may limit this user to localhost, but raftmq does not", user.name)
         tags = (f"{tag} of {user.name}" for tag in user.tags)
         plan.left_out.add("user tags", "raftmq has roles instead: grant one with 'raftmq acl grant'", *tags)
