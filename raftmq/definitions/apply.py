@@ -19,7 +19,7 @@ from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, Ra
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import plans_pb2
 
-_KINDS_TO_RESOLVE = {"binding": {"topic"}}
+_KINDS_TO_RESOLVE = {"binding": {"topic"}, "topic": {"vhost"}}
 """The other kinds of resources that ``Resource.resolve`` looks up for each kind."""
 
 

@@ -38,6 +38,7 @@ from raftmq.server.definitions.rabbitmq.access_plan import NO_PURGE, AccessPlan,
 from raftmq.server.definitions.rabbitmq.export_schema import ExportedBinding
 from raftmq.server.definitions.rabbitmq.import_plan import (
     Plan,
+    Queue,
     convert_binding,
     plan_vhost_imports,
     skipped_global_definitions,
@@ -115,7 +116,11 @@ def policy_resource(policy: PolicySet) -> Resource:
 
 def queue_resources(plan: Plan) -> Iterator[Resource]:
     for key, queue in plan.queues.items():
-        yield queue_resource(key, key, EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments))
+        yield queue_resource(key, key, _effective(queue), queue.as_quorum and _effective(queue.as_quorum))
+
+
+def _effective(queue: Queue) -> EffectiveDeclaration:
+    return EffectiveDeclaration.from_declaration(queue.declared, queue.governed.arguments)
 
 
 def exchange_resources(plan: Plan) -> Iterator[Resource]:

@@ -13,13 +13,15 @@ from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Rule, operation_names, rule_from_proto, rule_to_proto
+from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.config.default_paths import ConfigError
 from raftmq.core.metadata import users
 from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
-from raftmq.core.metadata.policy_definitions import CLASSIC
+from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.validation import check_name
 from raftmq.definitions.passwords import Password
 from raftmq.definitions.resources import (
+    Existing,
     Resource,
     acl_identities,
     binding_identity,
@@ -68,9 +70,8 @@ def load_resources(file: Path) -> list[Resource]:
         for name, topic in topics.items()
     }
     for name, vhost in definitions.vhosts.items():
-        stated = vhost.default_queue_type if "default_queue_type" in vhost.model_fields_set else ""
-        add(f"vhosts.{name}", vhost_resources(name, stated))
-    queue_type = definitions.vhosts.get("/", VhostDefinition()).default_queue_type
+        add(f"vhosts.{name}", vhost_resources(name, _stated_queue_type(vhost)))
+    queue_type = _stated_queue_type(definitions.vhosts.get("/", VhostDefinition()))
     for name, user in definitions.users.items():
         add(f"users.{name}", _user_resources(name, user))
     for position, acl in enumerate(definitions.acls):
@@ -88,6 +89,10 @@ def load_resources(file: Path) -> list[Resource]:
     if problems:
         raise ConfigError(str(file), problems)
     return resources
+
+
+def _stated_queue_type(vhost: VhostDefinition) -> str:
+    return vhost.default_queue_type if "default_queue_type" in vhost.model_fields_set else ""
 
 
 def _sort_by_dependencies(dependencies: Mapping[str, list[str]], file: Path) -> list[str]:
@@ -180,11 +185,36 @@ def _queue(name: str, queue: QueueDefinition, default_type: str, *, is_topic: bo
         raise ValueError("a topic in this file has the same name, and queues share a namespace with topics")
     check_name(key := to_broker_name(name))
     declared = declarations.parse_queue_declaration(name, True, False, False, dict(queue.arguments))
-    yield queue_resource(name, key, declarations.with_default_queue_type(declared, default_type))
+    as_quorum = None if default_type else declarations.with_default_queue_type(declared, QUORUM)
+    yield queue_resource(name, key, declarations.with_default_queue_type(declared, default_type), as_quorum)
 
 
-def queue_resource(name: str, key: str, declared: Declaration) -> Resource:
-    """Return a durable queue or a stream that is reported as `name`, and stored as the topic `key`."""
+def queue_resource(name: str, key: str, declared: Declaration, as_quorum: Declaration | None = None) -> Resource:
+    """Return a durable queue or a stream that is reported as `name`, and stored as the topic `key`.
+
+    If the file leaves the type open, `as_quorum` is the queue for a virtual host whose default type is quorum.
+    """
+    return replace(_exact_queue(name, key, declared), resolve=partial(_resolve_queue, name, key, declared, as_quorum))
+
+
+def _resolve_queue(
+    name: str, key: str, declared: Declaration, as_quorum: Declaration | None, existing: Existing
+) -> Resource:
+    """Give a queue the default type of its virtual host. An existing classic queue may be older than that default."""
+    vhost = existing.get(("default queue type", VirtualHost.from_broker_name(key).name), {})
+    wanted = as_quorum if as_quorum is not None and vhost.get("default_queue_type") == QUORUM else declared
+    resource = _exact_queue(name, key, wanted)
+    return replace(resource, settings={}) if _queue_exists(key, declared, existing) else resource
+
+
+def _queue_exists(key: str, declared: Declaration, existing: Existing) -> bool:
+    topic = existing.get(("topic", key))
+    return topic is not None and without_ignored_arguments(str(topic["amqp_settings"])) == without_ignored_arguments(
+        declared.label
+    )
+
+
+def _exact_queue(name: str, key: str, declared: Declaration) -> Resource:
     request = partial(create_topic_request, key, declared)
     settings = {"amqp_settings": declared.label}
     return with_fallback(

@@ -170,3 +170,15 @@ def test_file_with_only_permissions_has_no_warning(tmp_path: Path) -> None:
     warnings: list[str] = []
     load_any_format(file, warnings.append)
     assert warnings == []
+
+
+def test_new_queue_gets_the_default_type_that_only_the_cluster_has(cluster: FrontEndCluster, tmp_path: Path) -> None:
+    call = broker(cluster)
+    before = queue("before", vhost="qv")
+    states(cluster, tmp_path, {"queues": [before]}, call)
+    states(cluster, tmp_path, {"vhosts": {"qv": {"default_queue_type": "quorum"}}}, call)
+    export = {"queues": [before, queue("open", vhost="qv"), queue("stated", {"x-queue-type": "classic"}, vhost="qv")]}
+    assert states(cluster, tmp_path, export, call) == ["unchanged", "unchanged", "created", "created"]
+    assert states(cluster, tmp_path, export, call) == ["unchanged"] * 4
+    topics = on_leader(cluster, call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics
+    assert [one.name for one in topics if one.name.startswith("qv~") and "quorum" in one.amqp_settings] == ["qv~open"]

@@ -89,6 +89,11 @@ class Queue:
     own: Declaration
     """The declaration, including only the arguments that the cluster's policies cannot add."""
     vhost: VirtualHost = DEFAULT_VHOST
+    as_quorum: Queue | None = field(default=None, compare=False)
+    """If the file leaves the type open, the queue to import into a virtual host whose default type is quorum."""
+
+    def without_policy_effects(self) -> Queue:
+        return replace(self, governed=self.own, as_quorum=self.as_quorum and self.as_quorum.without_policy_effects())
 
     @property
     def unused_ms(self) -> int:
@@ -142,7 +147,7 @@ class Plan:
         """Undo the effects of RabbitMQ policies on the queues and exchanges to import, because the cluster will apply
         the imported policies itself.
         """
-        self.queues = {key: replace(queue, governed=queue.own) for key, queue in self.queues.items()}
+        self.queues = {key: queue.without_policy_effects() for key, queue in self.queues.items()}
         self.left_out.pop(("keys of policies", _NO_ALTERNATE), None)
         for key, exchange in self.exchanges.items():
             if ALTERNATE_EXCHANGE not in exchange.declared.arguments:
@@ -281,31 +286,37 @@ class _Planner:
 
     def _queue(self, queue: QueueOrExchange) -> None:
         kind = queue.arguments.get("x-queue-type")
-        kind = kind if kind not in (None, VOID) else queue.type or self._default_queue_type or "classic"
+        kind = kind if kind not in (None, VOID) else queue.type or self._default_queue_type
+        is_open = kind == "" and queue.arguments.get("x-queue-type") != ""
         if not queue.durable or queue.auto_delete:
             self._report_skipped("queues", TEMPORARY, queue.name)
-        elif kind not in ("classic", "quorum", "stream"):
+        elif kind not in ("classic", "quorum", "stream") and not is_open:
             self._report_skipped("queues", f"the queue type {kind} is not supported", queue.name)
         elif self._is_name_available(queue, "queues", self._plan.queues):
-            arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
-            if kind != "classic" or queue.arguments.get("x-queue-type") == kind:
-                arguments["x-queue-type"] = kind
-            declared = self._to_declaration(queue.name, self._supported_arguments(arguments, queue.name))
-            own_arguments = governed = declared.arguments
-            if (policy := self._plan.policy_of(queue.name, kind)) is not None:
-                definition = decode(policy.definition)
-                if policy.name in self._keyless_dead_letter_policies and DEAD_LETTER_EXCHANGE not in definition:
-                    own_arguments = {_DEAD_EXCHANGE: "", **own_arguments}
-                governed = effective_arguments(own_arguments, definition)
-                if _DEAD_EXCHANGE not in governed:
-                    governed.pop(_DEAD_KEY, None)
-            planned = Queue(
-                declared,
-                replace(declared, arguments=governed),
-                replace(declared, arguments=own_arguments),
-                self._plan.vhost,
-            )
+            planned = self._queue_of_type(queue, kind or "classic")
+            if is_open:
+                planned = replace(planned, as_quorum=self._queue_of_type(queue, "quorum"))
             self._plan.queues[self._to_broker_name(queue.name)] = planned
+
+    def _queue_of_type(self, queue: QueueOrExchange, kind: str) -> Queue:
+        arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
+        if kind != "classic" or queue.arguments.get("x-queue-type") == kind:
+            arguments["x-queue-type"] = kind
+        declared = self._to_declaration(queue.name, self._supported_arguments(arguments, queue.name))
+        own_arguments = governed = declared.arguments
+        if (policy := self._plan.policy_of(queue.name, kind)) is not None:
+            definition = decode(policy.definition)
+            if policy.name in self._keyless_dead_letter_policies and DEAD_LETTER_EXCHANGE not in definition:
+                own_arguments = {_DEAD_EXCHANGE: "", **own_arguments}
+            governed = effective_arguments(own_arguments, definition)
+            if _DEAD_EXCHANGE not in governed:
+                governed.pop(_DEAD_KEY, None)
+        return Queue(
+            declared,
+            replace(declared, arguments=governed),
+            replace(declared, arguments=own_arguments),
+            self._plan.vhost,
+        )
 
     def _to_declaration(self, name: str, arguments: Mapping[str, Any]) -> Declaration:
         usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
