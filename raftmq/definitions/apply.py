@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
 from enum import Enum
@@ -119,7 +120,9 @@ async def apply_resources(
             result = Result(resource, ResourceState.DIFFERENT, conflict, is_blocked=True)
         elif result.state is ResourceState.MISSING:
             result = await _check_for_deletion(call, resource, inventory, may_delete_messages(resource))
-        if result.state is ResourceState.MISSING and not (dry_run or in_bulk):
+        # An update must not come between the count of what a new policy deletes and its creation.
+        is_urgent = update and kind == "policy" and _has_topics(VirtualHost(str(name)), inventory)
+        if result.state is ResourceState.MISSING and not dry_run and (is_urgent or not in_bulk):
             if kind == "group" and name in new_topics:
                 result = Result(resource, ResourceState.CREATED)
             else:
@@ -133,6 +136,8 @@ async def apply_resources(
         ):
             missing_policies.setdefault(name, result)
         results.append(result)
+    if dry_run and update:
+        results = _with_combined_deletions(results, inventory)
     if in_bulk:
         return await _finish_in_bulk(call, results, inventory, dry_run=dry_run)
     return results
@@ -151,6 +156,31 @@ def _kinds_to_list(resources: Sequence[Resource]) -> set[str]:
     for kind in {resource.kind for resource in resources if resource.resolve}:
         kinds |= _KINDS_TO_RESOLVE.get(kind, set())
     return kinds
+
+
+def _with_combined_deletions(previewed: Sequence[Result], inventory: Inventory) -> list[Result]:
+    """Mark the policies that may delete more messages than a dry run has counted, because they follow another change.
+
+    Each is counted against the cluster's present policies. That is an upper bound only while all changes add policies
+    of one kind, because those can hide other policies but never uncover them.
+    """
+    results = [*previewed]
+    changes_by_vhost = defaultdict[str, list[tuple[ResourceState, object]]](list)
+    for at, result in enumerate(previewed):
+        if result.resource.kind != "policy" or result.state not in (ResourceState.MISSING, ResourceState.OUTDATED):
+            continue
+        _, vhost, _, is_operator = result.resource.identity
+        changes = changes_by_vhost[str(vhost)]
+        changes.append((result.state, is_operator))
+        is_counted = len(changes) == 1 or set(changes) == {(ResourceState.MISSING, is_operator)}
+        if not is_counted and _has_topics(VirtualHost(str(vhost)), inventory):
+            results[at] = _with_uncounted_deletion(result, "together with the other changes of policies")
+    return results
+
+
+def _with_uncounted_deletion(result: Result, when: str) -> Result:
+    warning = f"{when}, it may delete existing messages that are not counted here"
+    return replace(result, detail="; ".join(filter(None, (result.detail, warning))), deletes_messages=True)
 
 
 async def _finish_in_bulk(call: Call, compared: list[Result], inventory: Inventory, *, dry_run: bool) -> list[Result]:
@@ -234,7 +264,10 @@ async def _update(
         return refused(conflict)
     changed = _changed_settings(resource, inventory)
     if resource.kind == "group" and any(value in awaited for value in changed.values()):
-        return replace(differing, state=ResourceState.OUTDATED)
+        outdated = replace(differing, state=ResourceState.OUTDATED)
+        if all(value in awaited for value in changed.values()):
+            return outdated
+        return _with_uncounted_deletion(outdated, "once its dead-letter destination exists")
     try:
         update = await preview_update(call, resource, changed)
         if update.deletes_messages and not may_delete:

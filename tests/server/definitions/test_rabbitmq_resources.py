@@ -20,7 +20,8 @@ from raftmq.definitions.inventory import Call
 from raftmq.errors import Unavailable
 from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.server.definitions.rabbitmq_resources import load_any_format
+from raftmq.server.definitions.rabbitmq.export_schema import validate_definitions
+from raftmq.server.definitions.rabbitmq_resources import export_resources, load_any_format
 from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
@@ -182,3 +183,27 @@ def test_new_queue_gets_the_default_type_that_only_the_cluster_has(cluster: Fron
     assert states(cluster, tmp_path, export, call) == ["unchanged"] * 4
     topics = on_leader(cluster, call(rpc_methods.LIST_TOPICS, admin_pb2.ListTopicsRequest())).topics
     assert [one.name for one in topics if one.name.startswith("qv~") and "quorum" in one.amqp_settings] == ["qv~open"]
+
+
+def test_policies_that_delete_messages_only_together_are_previewed_and_need_consent(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
+    def limit(name: str, pattern: str, length: int, priority: int) -> dict[str, Any]:
+        return policy(name, pattern, {"max-length": length}, priority=priority) | {"vhost": "two"}
+
+    call = broker(cluster)
+    policies = [limit("high", "^q$", 1000, 5), limit("low", "^q$", 500, 0)]
+    states(cluster, tmp_path, {"queues": [queue("q", vhost="two")], "policies": policies}, call)
+    produce = broker_pb2.ProduceRequest(topic="two~q", records=[{"value": b"1"}] * 10)
+    on_leader(cluster, call(rpc_methods.PRODUCE, produce))
+
+    def previewed(*changed: dict[str, Any]) -> list[bool]:
+        resources = export_resources(validate_definitions({"policies": [*changed]}), lambda _: None)
+        preview = apply_resources(call, resources, dry_run=True, update=True, may_delete_messages=lambda _: True)
+        return [result.deletes_messages for result in on_leader(cluster, preview)[1:]]
+
+    assert previewed(limit("high", "^other$", 1000, 5), limit("low", "^q$", 2, 0)) == [False, True]
+    assert previewed(limit("high", "^q$", 1000, 5), limit("low", "^q$", 2, 0)) == [False, False]
+    # The new policy is harmless until the other one gives way.
+    export = {"policies": [limit("new", "^q$", 2, 3), limit("high", "^q$", 1000, 1)]}
+    assert states(cluster, tmp_path, export, call, update=True, in_bulk=True) == ["unchanged", "created", "different"]

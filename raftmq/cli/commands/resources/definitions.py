@@ -80,7 +80,7 @@ def apply(
             for line in _lines(preview):
                 output.print_notice(line)
             with redirect_stdout(sys.stderr):  # The question must not get into the JSON.
-                confirm("Make these changes, and delete those messages?" if confirmed else "Make these changes?")
+                confirm("Make these changes, which may delete messages?" if confirmed else "Make these changes?")
 
     def may_delete(resource: Resource) -> bool:
         return update and (yes or dry_run or resource.identity in confirmed)
