@@ -20,7 +20,7 @@ from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, Ra
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import plans_pb2
 
-_KINDS_TO_RESOLVE = {"binding": {"topic"}, "topic": {"vhost"}}
+_KINDS_TO_RESOLVE = {"binding": {"topic"}, "topic": {"vhost", "group"}}
 """The other kinds of resources that ``Resource.resolve`` looks up for each kind."""
 
 

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from google.protobuf.message import Message
 
 from raftmq.common import rpc_methods
+from raftmq.common.amqp_labels import declared_alternate
 from raftmq.common.auth.acl_rules import rule_from_proto
 from raftmq.common.rpc import Method
 from raftmq.common.settings_schema import Schema, Value
@@ -61,7 +62,8 @@ async def list_existing_resources(call: Call, kinds: Set[str]) -> Inventory:
             inventory["group", group.topic, group.group] = _settings_with_defaults(QUEUE_GROUP_SETTINGS, group.settings)
     if kinds & {"exchange", "binding"}:
         for exchange in (await call(rpc_methods.LIST_EXCHANGES, exchanges_pb2.ListExchangesRequest())).exchanges:
-            settings = exchange_settings(exchange.kind, exchange.alternate_exchange)
+            alternate = exchange.alternate_exchange or declared_alternate(exchange.name, exchange.label)
+            settings = exchange_settings(exchange.kind, alternate)
             inventory["exchange", exchange.name] = settings | {"label": exchange.label}
             inventory |= {binding_identity(exchange.name, binding): {} for binding in exchange.bindings}
     return inventory

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from raftmq.common import rpc_methods
+from raftmq.common.amqp_labels import declared_alternate
 from raftmq.common.auth.acl_rules import EVERYONE, Rule, rule_to_proto
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name
 from raftmq.config.default_paths import ConfigError
@@ -37,6 +38,7 @@ from raftmq.server.definitions.rabbitmq import export_schema
 from raftmq.server.definitions.rabbitmq.access_plan import NO_PURGE, AccessPlan, PlannedUser, access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import ExportedBinding
 from raftmq.server.definitions.rabbitmq.import_plan import (
+    Exchange,
     Plan,
     Queue,
     convert_binding,
@@ -125,19 +127,26 @@ def _effective(queue: Queue) -> EffectiveDeclaration:
 
 def exchange_resources(plan: Plan) -> Iterator[Resource]:
     for key, exchange in plan.exchanges.items():
-        kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
-        declaration = exchanges_pb2.DeclareExchangeRequest(
-            name=key, kind=kind, alternate_exchange=exchange.alternate, label=exchange.declared.label, brief=True
-        )
-        settings = exchange_settings(kind, exchange.alternate)
-        resource = Resource(
-            f"exchange {key}",
-            ("exchange", key),
-            rpc_methods.DECLARE_EXCHANGE,
-            constant_request_factory(declaration),
-            settings,
-        )
-        yield with_fallback(resource, declaration.label)
+        yield replace(_exchange_resource(key, exchange, {}), resolve=partial(_exchange_resource, key, exchange))
+
+
+def _exchange_resource(key: str, exchange: Exchange, existing: Existing) -> Resource:
+    """Return an exchange. An alternate exchange that does not exist yet can be stored only in its label."""
+    kind = exchanges_pb2.ExchangeKind.ValueType(exchange.declared.kind)
+    label = exchange.declared.label
+    alternate = exchange.alternate or declared_alternate(key, label)
+    stored = alternate if exchange.alternate or (alternate != key and ("exchange", alternate) in existing) else ""
+    request = exchanges_pb2.DeclareExchangeRequest(
+        name=key, kind=kind, alternate_exchange=stored, label=label, brief=True
+    )
+    resource = Resource(
+        f"exchange {key}",
+        ("exchange", key),
+        rpc_methods.DECLARE_EXCHANGE,
+        constant_request_factory(request),
+        exchange_settings(kind, alternate),
+    )
+    return with_fallback(resource, label)
 
 
 def binding_resources(plan: Plan) -> Iterator[Resource]:

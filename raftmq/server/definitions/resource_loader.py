@@ -204,14 +204,23 @@ def _resolve_queue(
     vhost = existing.get(("default queue type", VirtualHost.from_broker_name(key).name), {})
     wanted = as_quorum if as_quorum is not None and vhost.get("default_queue_type") == QUORUM else declared
     resource = _exact_queue(name, key, wanted)
-    return replace(resource, settings={}) if _queue_exists(key, declared, existing) else resource
+    exists = _queue_exists(key, wanted, existing) or _queue_exists(key, declared, existing)
+    return replace(resource, settings={}) if exists else resource
 
 
 def _queue_exists(key: str, declared: Declaration, existing: Existing) -> bool:
-    topic = existing.get(("topic", key))
-    return topic is not None and without_ignored_arguments(str(topic["amqp_settings"])) == without_ignored_arguments(
-        declared.label
-    )
+    """Return whether the cluster has the queue as it would export it.
+
+    A queue that was declared on a topic of another protocol has no label, and so no arguments.
+    """
+    if (topic := existing.get(("topic", key))) is None:
+        return False
+    present = declarations.parse_stored_declaration(str(topic["amqp_settings"]))
+    if present is None and ("group", key, declarations.GROUP) not in existing:
+        return False
+    present = present or Declaration(declared.name)
+    untyped = {"x-queue-type": CLASSIC}
+    return not present.auto_delete and {**untyped, **present.arguments} == {**untyped, **declared.original.arguments}
 
 
 def _exact_queue(name: str, key: str, declared: Declaration) -> Resource:

@@ -15,6 +15,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Operation, Resource, Rule, rule_to_proto
 from raftmq.common.auth.principals import NODE
 from raftmq.common.rpc import AnyMethod
+from raftmq.common.virtual_hosts import DEFAULT_VHOST
 from raftmq.definitions.apply import apply_resources
 from raftmq.definitions.inventory import Call
 from raftmq.errors import Unavailable
@@ -22,6 +23,8 @@ from raftmq.node.client_context import ClientContext
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.definitions.rabbitmq.export_schema import validate_definitions
 from raftmq.server.definitions.rabbitmq_resources import export_resources, load_any_format
+from raftmq.server.management import topology
+from raftmq.server.management.cluster_view import ClusterView
 from raftmq.v1 import admin_pb2, broker_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
@@ -207,3 +210,39 @@ def test_policies_that_delete_messages_only_together_are_previewed_and_need_cons
     # The new policy is harmless until the other one gives way.
     export = {"policies": [limit("new", "^q$", 2, 3), limit("high", "^q$", 1000, 1)]}
     assert states(cluster, tmp_path, export, call, update=True, in_bulk=True) == ["unchanged", "created", "different"]
+
+
+@pytest.mark.parametrize("default_type", ["classic", "quorum"])
+def test_own_export_is_unchanged(tmp_path: Path, default_type: str) -> None:
+    with front_end_cluster() as cluster:
+        call = broker(cluster)
+        late = exchange("main", "direct", {"alternate-exchange": "rest"})
+        states(cluster, tmp_path, {"exchanges": [late], "queues": [queue("plain")]}, call)
+        states(cluster, tmp_path, {"exchanges": [exchange("rest", "fanout")]}, call)
+        native = {
+            "topics": {"jobs": {"queue_groups": {"amqp": {}}}, "log": None, "adopted": {"partitions": 1}},
+            "exchanges": {
+                "keys": {"type": "topic", "alternate": "rest", "bindings": [{"topic": "log", "routing_key": "a.#"}]},
+                "sizes": {"type": "headers", "bindings": [{"topic": "jobs", "headers": {"a": "1"}, "match": "any"}]},
+            },
+            "vhosts": {"/": {"default_queue_type": default_type}},
+        }
+        states(cluster, tmp_path, native, call)
+        stream = json.dumps({"name": "adopted", "arguments": {"x-queue-type": "stream"}, "is_adopted": True})
+        on_leader(
+            cluster, call(rpc_methods.ALTER_TOPIC, admin_pb2.AlterTopicRequest(name="adopted", amqp_settings=stream))
+        )
+        core = next(one for one in cluster.sim.node_cores if one.controller.controller()[0] == one.controller.node_id)
+        client = ClientContext(core.access, CallCounts(), caller=NODE)
+        view = ClusterView(None, core, client, core.controller.image, {"": DEFAULT_VHOST}, {})
+        export = on_leader(cluster, topology.definitions(view))
+        assert [len(export[kind]) for kind in ("queues", "exchanges", "bindings")] == [3, 4, 2]
+        assert states(cluster, tmp_path, export, call, update=True) == ["unchanged"] * 10
+
+        others = {"exchanges": [late | {"arguments": {"alternate-exchange": "keys"}}]}
+        others["queues"] = [
+            queue("jobs", {"x-max-length": 1}),
+            queue("log"),
+            queue("plain", {"x-queue-type": "quorum"}),
+        ]
+        assert states(cluster, tmp_path, others, call) == ["different"] * 4
