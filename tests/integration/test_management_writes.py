@@ -341,3 +341,12 @@ async def test_write_is_seen_on_every_node_and_a_cross_site_request_changes_noth
     assert await first.status("DELETE queues/spread//jobs") == 404
     assert len(await first.write("POST queues/spread/jobs/get", take())) == 1
     assert await first.status("DELETE vhosts/spread", Host="raftmq.default.svc") == 204
+
+
+@in_module_loop
+async def test_permission_warns_that_its_user_can_no_longer_purge_in_another_virtual_host(node: Node) -> None:
+    await node.write("PUT vhosts/live", {})
+    await node.write("PUT permissions/live/dora", ALL)
+    status, reply = await node.request("permissions/%2F/dora", None, "PUT", dict.fromkeys(ALL, "") | {"read": "^a$"})
+    (warning,) = reply["warnings"]
+    assert (status, "dora may not purge" in warning) == (201, True)

@@ -30,10 +30,20 @@ def granted(present: set[Rule], vhost: str, patterns: tuple[str, ...]) -> set[Ru
     return {rule for rule in rules.values() if rule.allow | rule.deny}
 
 
-def test_nothing_is_left_of_the_previous_permission_but_an_operators_deny_rule_stays() -> None:
+def test_nothing_is_left_of_the_previous_permission_but_deny_rules() -> None:
     denied = {Rule("ann", Resource.TOPIC, "payroll", deny=Operation.WRITE)}
     for old, new in product(PATTERNS, PATTERNS):
-        assert granted(granted(denied, "/", old), "/", new) == granted(set(), "/", new) | denied, (old, new)
+        before = granted(denied, "/", old)
+        denials = {rule for rule in before if rule.deny}
+        assert granted(before, "/", new) == granted(set(), "/", new) | denials, (old, new)
+
+
+def test_deny_rule_stays_although_a_prefix_would_have_added_the_same() -> None:
+    denied = Rule("ann", Resource.TOPIC, "app_x*", deny=Operation.READ)
+    before = granted({denied}, "/", ("", "", "^app_"))
+    assert denied in granted(before, "/", ("", "", ".*"))
+    (warning,) = plan_permission_change(Permission(user="ann", read=".*"), VirtualHost("/"), before).warnings
+    assert "keeps its deny rules for app_x*" in warning
 
 
 def test_permissions_in_two_virtual_hosts_never_add_up_to_purging_more() -> None:

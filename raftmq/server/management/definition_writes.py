@@ -136,7 +136,12 @@ async def delete_users(view: ClusterView) -> Reply:
 
 async def put_permission(view: ClusterView, user: str) -> Reply:
     permission = Permission(user=user, **dict(parse_body(view, _Patterns)))
-    return created_unless((await _replace_permission(view, permission, view.vhost)).existed)
+    change = await _replace_permission(view, permission, view.vhost)
+    for warning in change.warnings:
+        _log.warning("definition skipped or changed", detail=warning)
+    if change.warnings:
+        return Reply(HTTPStatus.OK if change.existed else HTTPStatus.CREATED, {"warnings": change.warnings})
+    return created_unless(change.existed)
 
 
 async def delete_permission(view: ClusterView, user: str) -> Reply:

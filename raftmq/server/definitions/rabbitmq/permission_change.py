@@ -19,6 +19,10 @@ from raftmq.server.definitions.rabbitmq.purge_permission import (
 )
 
 _NAMED = (Resource.TOPIC, Resource.EXCHANGE, Resource.BINDING)
+CANNOT_PURGE = (
+    "may not purge durable queues in any virtual host, because 'alter' on the group amqp would also cover queues that "
+    "the user can see but may not both read and delete"
+)
 
 
 @frozen
@@ -32,12 +36,15 @@ class PermissionChange:
     removed_last: list[Rule]
     existed: bool
     """Whether the user had a permission in the virtual host."""
+    warnings: list[str]
+    """The ways in which the user ends up with less than its permissions say."""
 
 
 def plan_permission_change(permission: Permission, vhost: VirtualHost, present: Collection[Rule]) -> PermissionChange:
     """Plan the change from the cluster's `present` rules. A permission with empty patterns revokes everything.
 
-    Deny rules stay, except those that a translated prefix needed. Raises InvalidArgument or PreconditionFailed.
+    Every deny rule stays, because one that an earlier permission added looks like an administrator's. Raises
+    InvalidArgument or PreconditionFailed.
     """
     user = permission.user
     wanted = _translate(permission, vhost)
@@ -47,13 +54,12 @@ def plan_permission_change(permission: Permission, vhost: VirtualHost, present: 
             f"{user} has an ACL rule for all virtual hosts, which would still apply: remove it with 'raftmq acl'"
         )
     replaced = [rule for rule in own if rule.allow and rule.applies_to_vhost(vhost.prefix)]
-    escapes = {f"{rule.name.removesuffix('*')}x*" for rule in replaced if rule.name.endswith("_*")}
-    kept = [
-        replace(rule, allow=0, deny=0 if rule.name in escapes else rule.deny)
-        if rule.applies_to_vhost(vhost.prefix)
-        else rule
-        for rule in own
-    ]
+    kept = [replace(rule, allow=0) if rule.applies_to_vhost(vhost.prefix) else rule for rule in own]
+    warnings = []
+    if wanted and (denied := {rule.name for rule in _without(kept, wanted) if rule.applies_to_vhost(vhost.prefix)}):
+        warnings.append(
+            f"{user} keeps its deny rules for {', '.join(sorted(denied))}: 'raftmq acl revoke --denied' removes them"
+        )
     group = purging_rule(user).key
     if not any(rule.allow and rule.resource is Resource.TOPIC for rule in kept):  # All virtual hosts share this group.
         kept = [replace(rule, allow=rule.allow & ~(READ | ALTER)) if rule.key == group else rule for rule in kept]
@@ -62,12 +68,14 @@ def plan_permission_change(permission: Permission, vhost: VirtualHost, present: 
         kept, wanted = without_purging(kept), without_purging(wanted)
         if adds_alter_access(user, kept + everyone, wanted):
             raise PreconditionFailed(ALREADY_ALTERS)
+        warnings.append(f"{user} {CANNOT_PURGE}")
     removed = _without(_without(own, kept), wanted)
     return PermissionChange(
         [rule for rule in removed if rule.key == group],
         _without(wanted, own),
         [rule for rule in removed if rule.key != group],
         bool(replaced),
+        warnings,
     )
 
 
