@@ -25,7 +25,7 @@ import raftmq.config
 from raftmq.cli import exit_codes, output
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain_unknown_host
 from raftmq.common.tls.diagnosis import speaks_tls
-from raftmq.common.virtual_hosts import stored_name
+from raftmq.common.virtual_hosts import stored_name, stored_pattern
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.config.default_paths import DEFAULT_CONFIG as DEFAULT_CONFIG
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
@@ -333,3 +333,8 @@ def explain_error(error: Exception) -> ExitCode:
     explained = explain_unknown_host(error) or exit_codes.explain(error)
     output.print_error(explained.message, explained.hint)
     return explained.code
+
+
+def stored_patterns(patterns: list[str] | None) -> list[str] | None:
+    """Convert the topic names or patterns of a repeatable parameter, as its callback."""
+    return patterns and [stored_pattern(pattern) for pattern in patterns]

@@ -25,6 +25,7 @@ NAME_BYTES_MAX = 255
 """The maximum length of the name of a virtual host, which AMQP sets."""
 _INVALID = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 _ESCAPE = re.compile(r"_x([0-9a-f]{2,5})_")
+_WILDCARD = re.compile(r"[*?]|\[.+?\]")
 _PREFIX_MAX = 100
 """The maximum length of an escaped virtual host name. It leaves room for the names in the virtual host."""
 _HASH_CHARACTERS = 32
@@ -102,6 +103,29 @@ def stored_name(name: str) -> str:
     if not _INVALID.search(vhost + local):
         return name
     return VirtualHost(vhost).broker_name(local) if separator else _broker_name("", name)
+
+
+def stored_acl_name(name: str) -> str:
+    """Apply `stored_name` to the name in an ACL rule, which may be a prefix that ends with ``*``.
+
+    A misplaced ``*`` and a prefix that is too long stay as they are, so that the node rejects them.
+    """
+    prefix = name.removesuffix("*")
+    if "*" in prefix:
+        return name
+    if prefix == name:
+        return stored_name(name)
+    if prefix == f"/{VHOST_SEPARATOR}":
+        return DEFAULT_VHOST.acl_wildcard
+    padded = stored_name(f"{prefix}z")  # No hash ends with this letter.
+    return f"{padded[:-1]}*" if padded.endswith("z") else name
+
+
+def stored_pattern(pattern: str) -> str:
+    """Apply `stored_name` to a shell-style pattern of names. Its wildcards match the characters of stored names."""
+    if not _WILDCARD.search(pattern):
+        return stored_name(pattern)
+    return re.sub(rf"({_WILDCARD.pattern})|[^a-zA-Z0-9._~-]", lambda match: match[1] or _escape(match[0]), pattern)
 
 
 def written_name(broker_name: str) -> str:

@@ -115,3 +115,17 @@ async def test_revoking_fails_if_it_leaves_the_access_or_the_name_is_mistyped(cl
     result = await client_command("acl", "revoke", "Bob", "--all")
     assert (result.code, "did you mean bob?" in result.err) == (REFUSED, True)
     assert (await client_command("acl", "revoke", "bob", "read", "--topic", "orders*")).code == OK
+
+
+@pytest.mark.integration
+async def test_acl_commands_take_names_as_amqp_clients_write_them(command: Command) -> None:
+    await command("allow", "billing", "read", "--topic", "pdf:render", "--group", "a:b")
+    await command("deny", "billing", "write", "--exchange", "/eu~pdf:*")
+    await command("grant", "billing", "consumer", "--topic", "/~*")
+    assert {name for name, _, _ in await listed(command)} == {
+        "topic pdf_x3a_render", "topic ~*", "group a:b", "exchange _x2f_eu~pdf_x3a_*",
+    }  # fmt: skip
+    checked = await command("check", "billing", "read", "--topic", "pdf:render", "--json")
+    assert checked.document[0]["name"] == "pdf_x3a_render"
+    assert (await command("revoke", "billing", "--exchange", "/eu~pdf:*", "--denied")).code == OK
+    assert len(await listed(command)) == 3

@@ -14,6 +14,7 @@ from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client.admin.access_rules import OPERATIONS, AccessRule, AccessRules, from_rule
 from raftmq.common.auth.roles import Role, rules_of
+from raftmq.common.virtual_hosts import stored_acl_name
 
 app = typer.Typer(help="Manage access control lists (ACLs).", no_args_is_help=True)
 
@@ -82,9 +83,13 @@ class ResourceOptions(ResourceNameOptions):
     ] = False
 
     def selected_resources(self) -> list[tuple[str, str]]:
-        """Return (resource type, name) for every resource given. Raises typer.BadParameter if there is none."""
+        """Return (resource type, stored name) for every resource given. Raises typer.BadParameter if there is none."""
         names = {"topic": self.topic, "group": self.group, "exchange": self.exchange, "binding": self.binding}
-        resources = [(resource, name) for resource, given in names.items() for name in given or ()]
+        resources = [
+            (resource, name if resource == "group" else stored_acl_name(name))
+            for resource, given in names.items()
+            for name in given or ()
+        ]
         resources += [("cluster", "*")] if self.cluster else []
         if not resources:
             raise typer.BadParameter("specify a resource: --topic, --group, --exchange, --binding or --cluster")
@@ -156,8 +161,9 @@ async def grant(
     raftmq acl grant billing consumer --topic orders --group billing
     raftmq acl grant prometheus monitoring
     """
+    topics, exchanges = ([stored_acl_name(name) for name in given or ()] for given in (names.topic, names.exchange))
     try:
-        rules = rules_of(role, user, names.topic or (), names.group or (), names.exchange or ())
+        rules = rules_of(role, user, topics, names.group or (), exchanges)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     await _add_rules(target, [from_rule(rule) for rule in rules], as_json=as_json)

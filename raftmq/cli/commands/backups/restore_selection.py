@@ -9,17 +9,25 @@ from typing import Annotated
 
 import typer
 
+from raftmq.cli.command_runner import stored_patterns
 from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 
 OnlyOption = Annotated[
     list[str] | None,
-    typer.Option("--only", metavar="TOPIC", help="Restore only this topic or pattern, such as 'orders.*'. Repeatable."),
+    typer.Option(
+        "--only",
+        metavar="TOPIC",
+        callback=stored_patterns,
+        help="Restore only this topic or pattern, such as 'orders.*'. Repeatable.",
+    ),
 ]
 ExceptOption = Annotated[
     list[str] | None,
-    typer.Option("--except", metavar="TOPIC", help="Do not restore this topic or pattern. Repeatable."),
+    typer.Option(
+        "--except", metavar="TOPIC", callback=stored_patterns, help="Do not restore this topic or pattern. Repeatable."
+    ),
 ]
 
 

@@ -21,6 +21,7 @@ from raftmq.cli.input.line_splitter import ReadOptions, argument_bytes
 from raftmq.cli.input.record_parser import parse_separator, split
 from raftmq.cli.offset_options import OffsetRanges
 from raftmq.client import Acks, Client, NewRecord, Published
+from raftmq.common.virtual_hosts import stored_name
 
 GROUP_LINES_MAX = 500
 GROUP_BYTES_MAX = 256 * 1024
@@ -179,6 +180,7 @@ async def request(
         typer.Argument(
             metavar="NAME",
             help="The topic to send the request to, or the exchange with --exchange.",
+            callback=stored_name,
             show_default=False,
         ),
     ],
@@ -186,7 +188,11 @@ async def request(
     reply_to: Annotated[
         str,
         typer.Option(
-            "--reply-to", metavar="TOPIC", help="The topic on which to wait for the reply.", show_default=False
+            "--reply-to",
+            metavar="TOPIC",
+            callback=stored_name,
+            help="The topic on which to wait for the reply.",
+            show_default=False,
         ),
     ],
     by_exchange: Annotated[

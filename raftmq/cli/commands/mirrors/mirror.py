@@ -15,7 +15,7 @@ import typer
 from rich.live import Live
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run
+from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm, run, stored_patterns
 from raftmq.cli.commands.mirrors.mirror_failback import failback
 from raftmq.cli.commands.mirrors.mirror_options import ExcludeOption, SourceOptions, TopicsArgument
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -172,7 +172,9 @@ async def status(
     target: Target,
     topics: Annotated[
         list[str] | None,
-        typer.Argument(metavar="TOPIC", help="Topic names or patterns. Default: all mirrored topics."),
+        typer.Argument(
+            metavar="TOPIC", callback=stored_patterns, help="Topic names or patterns. Default: all mirrored topics."
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -252,7 +254,9 @@ async def verify(
     target: Target,
     topics: Annotated[
         list[str] | None,
-        typer.Argument(metavar="TOPIC", help="Topic names or patterns. Default: all mirrored topics."),
+        typer.Argument(
+            metavar="TOPIC", callback=stored_patterns, help="Topic names or patterns. Default: all mirrored topics."
+        ),
     ] = None,
     accept: AcceptOption = None,
     wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the mirror's comparison.")] = 60,

@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 import raftmq
+from raftmq.cli.command_runner import stored_patterns
 from raftmq.cli.exit_codes import CommandError, ExitCode, explain
 from raftmq.common.secret_files import read_secret_file
 from raftmq.errors import RaftmqError, Unauthenticated
@@ -21,11 +22,18 @@ from raftmq.mirror.source import MirrorSource, Warn
 CREDENTIAL_VARIABLES = ("RAFTMQ_USER", "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE")
 
 TopicsArgument = Annotated[
-    list[str], typer.Argument(metavar="TOPIC", help="Topic names, or patterns such as 'orders.*' or '*'.")
+    list[str],
+    typer.Argument(
+        metavar="TOPIC", callback=stored_patterns, help="Topic names, or patterns such as 'orders.*' or '*'."
+    ),
 ]
 ExcludeOption = Annotated[
     list[str] | None,
-    typer.Option(metavar="TOPIC", help="A topic name or pattern to exclude from mirroring. Can be repeated."),
+    typer.Option(
+        metavar="TOPIC",
+        callback=stored_patterns,
+        help="A topic name or pattern to exclude from mirroring. Can be repeated.",
+    ),
 ]
 TlsOption = Annotated[
     Path | None,

@@ -15,6 +15,7 @@ from raftmq.cli.commands.operations import cluster_operations
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.client import Client
 from raftmq.client.types import ClusterNodeDescription
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.errors import RaftmqError, Unavailable
 
 app = typer.Typer(help="Show the cluster's status, and manage nodes, replicas and leaders.", no_args_is_help=True)
@@ -64,7 +65,9 @@ async def transfer_leader(
     topic: Annotated[
         str,
         typer.Argument(
-            metavar="TOPIC", help="The partition's topic. Omit it to transfer the leadership of the controller."
+            metavar="TOPIC",
+            callback=stored_name,
+            help="The partition's topic. Omit it to transfer the leadership of the controller.",
         ),
     ] = "",
     partition: Annotated[

@@ -10,6 +10,7 @@ from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.client.admin.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
 from raftmq.common.durations import describe_duration
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.health.assessment import format_node_list
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
@@ -29,7 +30,9 @@ async def list_connections(
         ),
     ] = "",
     protocol: Annotated[ConnectionProtocol | None, typer.Option(help="List only this protocol's connections.")] = None,
-    topic: Annotated[str, typer.Option(metavar="NAME", help="List only the consumers of this topic.")] = "",
+    topic: Annotated[
+        str, typer.Option(metavar="NAME", help="List only the consumers of this topic.", callback=stored_name)
+    ] = "",
     group: Annotated[str, typer.Option(metavar="NAME", help="List only the consumers in this group.")] = "",
     limit: Annotated[int, typer.Option("--max", min=1, max=1_000, help="Maximum number of connections to list.")] = 100,
     as_json: JsonOption = False,

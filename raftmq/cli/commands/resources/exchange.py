@@ -93,7 +93,9 @@ async def declare(
     alternate: Annotated[
         str,
         typer.Option(
-            metavar="EXCHANGE", help="The alternate exchange, which receives the records that match no binding."
+            metavar="EXCHANGE",
+            help="The alternate exchange, which receives the records that match no binding.",
+            callback=stored_name,
         ),
     ] = "",
     label: LabelOption = "",

@@ -20,6 +20,7 @@ from raftmq.cli.removal_prompts import confirm_if_counted
 from raftmq.cli.time_options import format_timestamp
 from raftmq.client import Client
 from raftmq.client.admin.groups import GroupDescription, GroupSummary
+from raftmq.common.virtual_hosts import stored_name
 from raftmq.errors import InvalidArgument, UnknownGroup, UnknownTopic
 
 app = typer.Typer(help="Manage consumer groups and their offsets.", no_args_is_help=True)
@@ -140,7 +141,7 @@ def _parse_position(text: str) -> tuple[tuple[str, int], int]:
             f"'{text}' is not in the form TOPIC/PARTITION=OFFSET, such as orders/0=120",
             param_hint="TOPIC/PARTITION=OFFSET",
         )
-    return (match[1], int(match[2])), int(match[3])
+    return (stored_name(match[1]), int(match[2])), int(match[3])
 
 
 @app.command()
@@ -148,7 +149,10 @@ def _parse_position(text: str) -> tuple[tuple[str, int], int]:
 def reset(
     target: Target,
     group: GroupArgument,
-    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="The topic whose offsets are reset.")],
+    topic: Annotated[
+        str,
+        typer.Option("--topic", "-t", metavar="TOPIC", callback=stored_name, help="The topic whose offsets are reset."),
+    ],
     to: Annotated[
         str,
         typer.Option(
@@ -244,7 +248,14 @@ def delete(
     target: Target,
     group: GroupArgument,
     topic: Annotated[
-        str, typer.Option("--topic", "-t", metavar="TOPIC", help="Delete only the committed offsets for this topic.")
+        str,
+        typer.Option(
+            "--topic",
+            "-t",
+            metavar="TOPIC",
+            callback=stored_name,
+            help="Delete only the committed offsets for this topic.",
+        ),
     ] = "",
     partition: Annotated[
         list[int] | None,

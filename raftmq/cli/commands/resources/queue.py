@@ -209,6 +209,7 @@ async def show_group_settings(
         typer.Argument(
             metavar="TOPIC",
             help="The queue group's topic. Give it with GROUP to also show that queue group's current settings.",
+            callback=stored_name,
             show_default=False,
         ),
     ] = "",

@@ -18,5 +18,18 @@ export const unescaped = (name: string) =>
   name.replace(/_x([0-9a-f]{2,5})_/g, (_, code: string) => String.fromCodePoint(Number.parseInt(code, 16)));
 
 /** Return the name under which a queue that the user has typed is stored. This undoes `unescaped`. */
-export const escaped = (name: string) =>
-  name.replace(/[^\w.~-]/gu, (character) => `_x${character.codePointAt(0)?.toString(16)}_`);
+export function escaped(name: string): string {
+  const local = name.indexOf("~") + 1;
+  const prefix = local && !name.startsWith("/~") ? `${escapedPart(name.slice(0, local - 1))}~` : "";
+  return prefix + escapedPart(name.slice(local));
+}
+
+const escapedPart = (text: string) =>
+  text.replace(/[^\w.-]/gu, (character) => `_x${character.codePointAt(0)?.toString(16)}_`);
+
+/** Apply `escaped` to the name or prefix in an ACL. A misplaced "*" stays, so that the node rejects it. */
+export function escapedAclName(name: string): string {
+  if (name === "/~*") return "~*";
+  if (name.slice(0, -1).includes("*")) return name;
+  return name.endsWith("*") ? `${escaped(name.slice(0, -1))}*` : escaped(name);
+}

@@ -11,6 +11,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Empty } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
 import { useUrl } from "../../parts/url";
+import { escapedAclName } from "../../text/names";
 import { count, word } from "../../text/numbers";
 import { raftmq } from "../../text/shell";
 
@@ -139,7 +140,7 @@ function NewAcl() {
   const rule: AccessRule = {
     user,
     resource: `RESOURCE_KIND_${resource.toUpperCase()}` as ResourceKind,
-    name: isCluster ? "*" : name,
+    name: isCluster ? "*" : resource === "group" ? name : escapedAclName(name),
     allow: [],
     deny: [],
     [effect]: operations.map((one) => `ACCESS_OPERATION_${one.toUpperCase()}`),
