@@ -7,6 +7,7 @@ import base64
 import os
 from collections.abc import AsyncIterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -18,6 +19,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from tests.integration.workload import until
 from tests.protocols.amqp.client import dialled, rejection
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
+from tests.support.cli.subprocesses import run
 from tests.support.integration.management_api import Node, secured_node
 
 pytestmark = pytest.mark.integration
@@ -41,9 +43,14 @@ def take(ackmode: str = "ack_requeue_false", **fields: Any) -> dict[str, Any]:
     return {"count": 10, "ackmode": ackmode, "encoding": "auto"} | fields
 
 
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("management")
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
-    async with secured_node(tmp_path_factory.mktemp("management"), EXPORT, console=True) as found:
+async def node(folder: Path) -> AsyncIterator[Node]:
+    async with secured_node(folder, EXPORT, console=True) as found:
         yield found
 
 
@@ -350,3 +357,13 @@ async def test_permission_warns_that_its_user_can_no_longer_purge_in_another_vir
     status, reply = await node.request("permissions/%2F/dora", None, "PUT", dict.fromkeys(ALL, "") | {"read": "^a$"})
     (warning,) = reply["warnings"]
     assert (status, "dora may not purge" in warning) == (201, True)
+
+
+@in_module_loop
+async def test_deleting_a_queue_of_another_protocol_is_refused_and_a_plain_topic_is_not_found(
+    node: Node, folder: Path
+) -> None:
+    await run(folder, "topic", "create", "plain")
+    await run(folder, "queue", "create", "native", "workers")
+    for name, statuses in {"plain": [404, 404], "native": [400, 200]}.items():
+        assert [await node.status(f"{method} queues/%2F/{name}") for method in ("DELETE", "GET")] == statuses

@@ -8,6 +8,7 @@ from urllib.parse import quote, unquote_plus
 from pydantic import BaseModel
 
 from raftmq.common.auth.acl_rules import Resource
+from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.cross_protocol_queues import AMQP, was_created_by
 from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX, ExchangeKind
 from raftmq.core.metadata.feature_gates import IGNORED_ARGUMENTS
@@ -22,8 +23,10 @@ from raftmq.protocols.amqp.declarations import (
     parse_stored_declaration,
 )
 from raftmq.protocols.amqp.match_spellings import usual_match
+from raftmq.protocols.amqp.wire.errors import describe_resource
 from raftmq.server.management import topology
 from raftmq.server.management.cluster_view import ClusterView, Row, require_one
+from raftmq.server.management.queues import get_queue
 from raftmq.server.management.write_requests import FieldTable, Reply, amqp_channel, created_unless, parse_body
 
 _TOO_OLD = f"that needs cluster version {IGNORED_ARGUMENTS} ('raftmq cluster upgrade' raises it)"
@@ -80,8 +83,24 @@ async def declare_queue(view: ClusterView, name: str) -> Reply:
     return created_unless(existed)
 
 
+def _is_foreign_topic(view: ClusterView, name: str) -> bool:
+    """Return whether `name` is a topic that AMQP clients have neither declared nor consumed, so that ``queue.delete``
+    would leave it in place."""
+    topic = view.image.topics.get(view.vhost.broker_name(name))
+    return (
+        topic is not None
+        and parse_stored_declaration(topic.settings.amqp_settings) is None
+        and queue_groups.find(view.image, topic.topic_id, AMQP) is None
+    )
+
+
 async def delete_queue(view: ClusterView, name: str) -> Reply:
     conditions = {"if_unused": view.query.get("if-unused") == "true", "if_empty": view.query.get("if-empty") == "true"}
+    if _is_foreign_topic(view, name):
+        await get_queue(view, name)  # A topic without any queue group is not found.
+        raise InvalidArgument(
+            f"cannot delete {describe_resource('queue', name, view.vhost)}: only clients of other protocols consume it"
+        )
     async with amqp_channel(view) as channel:
         await channel.call("queue.declare", name=name, passive=True)  # Over HTTP, a missing queue is an error.
         await channel.call("queue.delete", name=name, **conditions)
