@@ -11,6 +11,7 @@ from raftmq.core.exchanges import RouteHop
 from raftmq.core.metadata import exchanges as decisions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.policy_reconciliation import alternate_in_arguments
 from raftmq.errors import (
     InvalidArgument,
     Outcome,
@@ -101,7 +102,7 @@ class ExchangeService:
             )
         return response_class(
             header=self._view.controller_header(),
-            exchange=_exchange_to_proto(exchange, brief=brief),
+            exchange=_exchange_to_proto(image, exchange, brief=brief),
             metadata_version=image.version,
         )
 
@@ -115,7 +116,9 @@ class ExchangeService:
         response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
         async for name in iterate_with_pauses(sorted(names)):
             info = response.exchanges.add()
-            info.CopyFrom(_exchange_to_proto(image.exchanges[name], brief=True))
+            info.CopyFrom(_exchange_to_proto(image, image.exchanges[name], brief=True))
+            if request.brief:  # A mirror replaces an exchange whose alternate changes, and it copies the label anyway.
+                info.alternate_exchange = image.exchanges[name].alternate
             async for binding in iterate_with_pauses(() if request.brief else image.exchanges[name].bindings):
                 info.bindings.append(binding_to_proto(binding))
         return response
@@ -177,11 +180,29 @@ def binding_to_proto(binding: Binding) -> exchanges_pb2.Binding:
     return wire
 
 
-def _exchange_to_proto(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
+def _declared_alternate(image: MetadataImage, exchange: ExchangeRecord) -> str:
+    """Return the existing alternate exchange that was declared through any protocol, or "".
+
+    An AMQP client may name one before it exists, and then only the label records it. Such a link is omitted if it
+    closes a cycle, because exported definitions must be declared in the order of their alternates.
+    """
+    if exchange.alternate:
+        return exchange.alternate
+    alternate = following = alternate_in_arguments(exchange)
+    visited = set[str]()
+    while following not in visited and (record := image.exchanges.get(following)) is not None:
+        visited.add(following)
+        following = record.alternate or alternate_in_arguments(record)
+    return alternate if visited and exchange.name not in visited else ""
+
+
+def _exchange_to_proto(
+    image: MetadataImage, exchange: ExchangeRecord, *, brief: bool = False
+) -> exchanges_pb2.ExchangeInfo:
     return exchanges_pb2.ExchangeInfo(
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
-        alternate_exchange=exchange.alternate,
+        alternate_exchange=_declared_alternate(image, exchange),
         bindings=() if brief else [binding_to_proto(binding) for binding in exchange.bindings],
         label=exchange.label,
     )

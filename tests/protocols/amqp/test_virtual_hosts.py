@@ -297,3 +297,18 @@ def test_the_default_queue_type_applies_to_new_durable_queues_without_a_type(clu
             await client.admin.delete_virtual_host("typed")
 
     cluster.run(scenario())
+
+
+def test_alternate_exchange_that_was_declared_later_is_listed(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        async with cluster.amqp(1, LIVE) as amqp, cluster.grpc() as client:
+
+            async def alternate() -> str:
+                return next(one.alternate for one in await client.exchanges.list() if one.name == "live~main")
+
+            await amqp.exchange("main", arguments={"alternate-exchange": "the:rest"})
+            assert await alternate() == ""
+            await amqp.exchange("the:rest", "fanout")
+            assert await alternate() == "live~the_x3a_rest"
+
+    cluster.run(scenario())
