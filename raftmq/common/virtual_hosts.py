@@ -130,8 +130,19 @@ def stored_pattern(pattern: str) -> str:
 
 def written_name(broker_name: str) -> str:
     """Undo `stored_name` for display, unless the result would be unprintable or would mean another name."""
-    name = _ESCAPE.sub(lambda match: chr(int(match[1], 16)), broker_name)
+    name = _unescape(broker_name)
     return name if name.isprintable() and stored_name(name) == broker_name else broker_name
+
+
+def client_name(broker_name: str) -> str:
+    """Return `local_name` without its escapes, unless the result would be unprintable or would mean another name."""
+    local = local_name(broker_name)
+    name = _unescape(local)
+    return name if name.isprintable() and name_in_same_vhost(broker_name, name) == broker_name else local
+
+
+def _unescape(name: str) -> str:
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), name)
 
 
 @lru_cache(256)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, rule_from_proto
-from raftmq.common.virtual_hosts import VirtualHost, local_name
+from raftmq.common.virtual_hosts import VirtualHost, client_name, local_name
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import NotFound
 from raftmq.node.scheduling.scheduler import iterate_with_pauses
@@ -81,4 +81,6 @@ def _rule_name_regex(rule: Rule, operation: Operation) -> str:
     name = local_name(rule.name)
     if name == "*" and rule.resource is Resource.TOPIC and operation is Operation.WRITE:
         return re.escape(DEFAULT_EXCHANGE)  # That is how RabbitMQ allows publishing to every queue.
-    return re.escape(name.removesuffix("*")) + _EVERYTHING * name.endswith("*")
+    if name == "*":
+        return _EVERYTHING
+    return re.escape(client_name(rule.name.removesuffix("*"))) + _EVERYTHING * name.endswith("*")

@@ -23,6 +23,7 @@ _REST = "<.*>"
 _SOME = "<.+>"
 _AMBIGUOUS = re.compile(r"\{,|\\v|\[\[|\[\^?\]?(?:\\.|[^\]\\])*?(?:--|&&|~~|\|\|)")
 """Syntax that Python reads differently, or warns about. Catching the warning would affect a node's other threads."""
+_WITH_EXCEPTIONS = re.compile(r"\^\(\?!\(((?:\\.|[^\\()])+)\)\$\)\(((?:\\.|[^\\()])+)\)\$")
 
 _Sequence = tuple[str, ...]
 """One alternative of an expression. Each element is a literal character or a marker such as `_ANY`."""
@@ -71,6 +72,18 @@ def expand_to_name_set(pattern: str) -> NameSet:
         return NameSet(prefixes=frozenset([""]))
     names = frozenset[str]().union(*(part.names for part in parts))
     return NameSet(names, prefixes, all(part.is_complete for part in parts))
+
+
+def split_exceptions(pattern: str) -> tuple[str, NameSet]:
+    """Split ``^(?!(A)$)(B)$``, in which the management API shows deny rules, into ``^(B)$`` and the names of A.
+
+    Any other pattern is returned as it is, without exceptions.
+    """
+    if match := _WITH_EXCEPTIONS.fullmatch(pattern):
+        excepted = expand_to_name_set(f"^({match[1]})$")
+        if excepted.is_complete and not excepted.matches_everything:
+            return f"^({match[2]})$", excepted
+    return pattern, NameSet()
 
 
 class _Expander(RegexParser[list[_Sequence]]):
