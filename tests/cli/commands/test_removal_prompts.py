@@ -48,9 +48,9 @@ async def test_commands_count_what_they_would_delete_and_change_nothing_without_
         "topic delete-records jobs --before 3": "Delete 3 records",
         "topic delete jobs": "The topic has 4 records",
         "queue purge jobs workers": "4 now",
-        "queue seek jobs workers 3": "skip up to 3 unacknowledged messages",
-        "queue seek jobs workers latest": "skip up to 4 unacknowledged messages",
-        "queue delete jobs workers": "4 unacknowledged messages",
+        "queue seek jobs workers 3": "skip up to 3 unprocessed messages",
+        "queue seek jobs workers latest": "skip up to 4 unprocessed messages",
+        "queue delete jobs workers": "4 unprocessed messages",
     }.items():
         result = await run(line)
         assert (result.code, count in " ".join(f"{result.err} {result.out}".split())) == (ExitCode.USAGE, True), line

@@ -97,7 +97,7 @@ class World:
 def check_deletion(plan: plans_pb2.Plan, fallen: Counter[str]) -> None:
     # A deletion that keeps the topic loses only the copies of the queue's own messages that are outside the log.
     assert figure(plan, "has N record") == fallen["records" if "topic has" in text_of(plan) else "in log"]
-    assert figure(plan, "N unacknowledged") == fallen["unacknowledged"]
+    assert figure(plan, "N unprocessed") == fallen["unacknowledged"]
     assert figure(plan, "N dead letter") == fallen["parked"]
     assert figure(plan, "N binding") == fallen["bindings"]
 

@@ -46,7 +46,7 @@ def test_messages_that_a_queue_holds_outside_the_log_are_counted_and_found(clust
     assert cluster.topics[STORED][0].bounds.log_start_offset == 304
 
     plan = preview(cluster, delete_topic=STORED)
-    assert (figure(plan, "has N records"), figure(plan, "N unacknowledged")) == (4, 4)
+    assert (figure(plan, "has N records"), figure(plan, "N unprocessed")) == (4, 4)
     assert cluster.call(rpc_methods.LIST_TOPIC_ACTIVITY).topics[0].records == 4
     assert search(cluster) == search(cluster, key=b"later", newest=50) == [3, 2, 1, 0]
     assert search(cluster, text="2") == [2]

@@ -107,7 +107,7 @@ async def test_deleted_amqp_and_sqs_queues_are_gone_with_their_messages_and_bind
             await page.get_by_role("button", name="Delete …").click()
             question = page.get_by_role("group", name="Delete")
             await expect(question).to_contain_text(name)
-            await expect(question).to_contain_text("1 unacknowledged message")
+            await expect(question).to_contain_text("1 unprocessed message")
             if by_command:
                 await run(f"{await question.locator('code').inner_text()} --yes")
             else:

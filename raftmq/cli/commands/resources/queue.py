@@ -642,7 +642,7 @@ def seek(
         )
 
     if not yes:
-        skipped = output.format_count(look_up(target, count_skipped), "unacknowledged message")
+        skipped = output.format_count(look_up(target, count_skipped), "unprocessed message")
         confirm(f"Reset group '{group}' of topic '{name}' to {position}, and skip up to {skipped}?")
 
     async def work() -> None:

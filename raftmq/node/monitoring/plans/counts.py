@@ -28,8 +28,8 @@ def unacknowledged_messages(part: queue_pb2.QueueCounts) -> int:
 
 def format_queue_contents(partitions: Iterable[queue_pb2.QueueCounts]) -> str:
     counts = [(unacknowledged_messages(part), part.parked) for part in partitions]
-    unacknowledged = count(sum(number for number, _ in counts), "unacknowledged message")
-    return f"{unacknowledged} and {count(sum(number for _, number in counts), 'dead letter')}"
+    unprocessed = count(sum(number for number, _ in counts), "unprocessed message")
+    return f"{unprocessed} and {count(sum(number for _, number in counts), 'dead letter')}"
 
 
 def removed_bindings(before: MetadataImage, after: MetadataImage) -> int:
