@@ -367,3 +367,8 @@ async def test_deleting_a_queue_of_another_protocol_is_refused_and_a_plain_topic
     await run(folder, "queue", "create", "native", "workers")
     for name, statuses in {"plain": [404, 404], "native": [400, 200]}.items():
         assert [await node.status(f"{method} queues/%2F/{name}") for method in ("DELETE", "GET")] == statuses
+
+
+@in_module_loop
+async def test_whoami_has_the_tags_of_the_list_of_users(node: Node) -> None:
+    assert [(await node.get("whoami", login))["tags"] for login in ("root:root", "ann:ann")] == [["administrator"], []]

@@ -70,7 +70,9 @@ async def _cluster_name(view: ClusterView) -> Row:
 
 
 async def _who_am_i(view: ClusterView) -> Row:
-    return {"name": view.client.caller.name, "tags": []}
+    name = view.client.caller.name
+    permissions = view.parts.config.cluster.permissions
+    return {"name": name, "tags": ["administrator"] * (permissions is not None and name in permissions.administrators)}
 
 
 _BINDINGS = topology.binding_rows
