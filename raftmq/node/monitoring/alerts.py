@@ -10,7 +10,7 @@ from raftmq.common.durations import describe_duration
 from raftmq.health.assessment import ClusterSnapshot, count, findings
 from raftmq.health.problems import Problem
 from raftmq.node.broker.dispatch.request_validation import duration_from_ms
-from raftmq.node.monitoring.group_diagnostics import format_dead_letter_sources
+from raftmq.node.monitoring.group_diagnostics import format_dead_letter_sources, format_queue_name
 from raftmq.node.monitoring.runbooks import PAGES
 from raftmq.node.monitoring.stuck_queues import cause_of, has_dead_letters
 from raftmq.v1 import monitoring_pb2, transactions_pb2
@@ -141,7 +141,7 @@ def consumer_group_alerts(groups: Iterable[monitoring_pb2.GroupActivity]) -> Ite
 
 def queue_alerts(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concern]:
     for queue in queues:
-        name = queue.declared_name or f"{queue.group} ({queue.topic})"
+        name = format_queue_name(queue)
         topic = "" if queue.is_transient else queue.topic
         about: dict[str, Any] = {"queue": monitoring_pb2.QueueSubject(topic=topic, group=queue.group)}
         ready = f"{count(queue.ready + queue.unseen, 'message')} ready"

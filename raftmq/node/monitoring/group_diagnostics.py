@@ -9,6 +9,7 @@ from dataclasses import replace
 from shlex import quote
 
 from raftmq.common.durations import describe_duration
+from raftmq.common.virtual_hosts import prefix_of, written_name
 from raftmq.health.assessment import Level, count
 from raftmq.health.problems import Problem
 from raftmq.node.monitoring.diagnostics import Explanation, degraded
@@ -136,9 +137,17 @@ def unread_positions(group: queue_pb2.DescribeGroupResponse) -> list[BlockedPosi
     return positions[:PARTITIONS_SHOWN]
 
 
+def format_queue_name(queue: monitoring_pb2.QueueActivity | monitoring_pb2.DeadLetterSource) -> str:
+    """Return a queue's AMQP or SQS name with its virtual host, such as ``live~jobs``, or else its group and topic."""
+    if not queue.declared_name:
+        return f"{queue.group} ({queue.topic})"
+    prefix = "" if queue.declared_name == queue.topic else written_name(prefix_of(queue.topic))
+    return prefix + queue.declared_name
+
+
 def format_dead_letter_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
     """Format the names of the first few queues that send their dead letters to a dead-letter queue."""
-    names = [source.declared_name or f"{source.group} ({source.topic})" for source in sources[:SOURCES_SHOWN]]
+    names = [format_queue_name(source) for source in sources[:SOURCES_SHOWN]]
     return ", ".join(names) + " and others" * (len(sources) > len(names))
 
 

@@ -151,3 +151,10 @@ def test_queue_stats_list_sorts_by_backlog_before_applying_the_limit() -> None:
     ]
     request = wire.ListQueueActivityRequest(sort_by="ready", descending=True, limit=2)
     assert [row.group for row in paging.sort_and_page(request, rows, lambda row: row.group, id)] == ["b", "a"]
+
+
+def test_queue_alert_names_the_virtual_host() -> None:
+    state = wire.QUEUE_STATE_NO_CONSUMER
+    queue = wire.QueueActivity(topic="live~pdf_x3a_render", declared_name="pdf:render", ready=3, state=state)
+    (found,) = alerts.queue_alerts([queue])
+    assert found.title == "Queue live~pdf:render has no active consumers"
