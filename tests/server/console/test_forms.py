@@ -102,7 +102,7 @@ async def test_deleted_amqp_and_sqs_queues_are_gone_with_their_messages_and_bind
             await amqp.bind("pdf:render", exchange)
         await amqp.publish("", b"old", exchange="jobs")
         await sqs.send(await sqs.create("parcels"), "old")
-        for path, name in (("pdf_x3a_render/amqp", "AMQP queue pdf:render"), ("parcels/sqs", "SQS queue parcels")):
+        for path, name in (("pdf:render/amqp", "AMQP queue pdf:render"), ("parcels/sqs", "SQS queue parcels")):
             await page.goto(f"/#/queues/{path}/settings")
             await page.get_by_role("button", name="Delete …").click()
             question = page.get_by_role("group", name="Delete")

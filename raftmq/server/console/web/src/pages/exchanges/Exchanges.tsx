@@ -10,7 +10,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Empty, Page, Section } from "../../parts/Page";
 import { FormOpener, FormPanel } from "../../parts/Panel";
 import { useUrl } from "../../parts/url";
-import { unescaped } from "../../text/names";
+import { escaped, unescaped } from "../../text/names";
 import { count } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { conditionOf, kindOf } from "./bindings";
@@ -23,7 +23,7 @@ export function Exchanges() {
   const query = useApi("Exchanges.ListExchanges", {}, { every: 15 });
   const exchanges = query.data?.exchanges ?? [];
   const name = useUrl().get("name");
-  const open = name === undefined ? exchanges[0] : exchanges.find((exchange) => exchange.name === name);
+  const open = name === undefined ? exchanges[0] : exchanges.find((exchange) => exchange.name === escaped(name));
   return (
     <Page
       title="Exchanges"

@@ -11,7 +11,7 @@ import { Loaded } from "../../parts/Loaded";
 import { Page, Section, Tabs } from "../../parts/Page";
 import { type Edits, Settings, wordsOf } from "../../parts/Settings";
 import { useUrl } from "../../parts/url";
-import { declared, PROTOCOLS, queueName, unescaped } from "../../text/names";
+import { declared, escaped, PROTOCOLS, queueName, unescaped } from "../../text/names";
 import { number, sum } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
@@ -28,7 +28,8 @@ function outcomesOf({ partitions }: DescribeGroupResponse): string {
 }
 
 export function QueuePage() {
-  const { topic = "", group = "", tab } = useParams();
+  const { topic: written = "", group = "", tab } = useParams();
+  const topic = escaped(written);
   const query = useApi("Queue.DescribeGroup", { topic, group });
   const listed = useApi("Monitoring.ListQueueActivity", { topic, nameContains: group }).data;
   const activity = listed?.queues.find((one) => one.group === group);
