@@ -228,3 +228,24 @@ async def test_console_shows_a_stream_and_its_records(cluster: LocalCluster, pag
     await page.get_by_role("table", name="Streams").get_by_role("link", name="audit:log").click()
     await Visitor(page).reads("AMQP stream audit:log")
     await expect(page.get_by_role("cell", name="entry")).to_be_visible()
+
+
+async def test_typed_binding_headers_are_shown_with_their_types(page: Page, cluster: LocalCluster) -> None:
+    async with connected(cluster) as amqp:
+        await amqp.exchange("by:size", "headers")
+        await amqp.declare("large")
+        await amqp.bind("large", "by:size", arguments={"size": 3, "tags": ["a", True]})
+    await page.goto("/#/exchanges?name=by:size")
+    await expect(page.locator(".bindings")).to_contain_text('size=3 (integer) and tags=["a", true] (array)')
+
+
+async def test_acl_form_takes_a_prefix_as_amqp_clients_write_it(page: Page, api: Api) -> None:
+    user = Visitor(page)
+    await page.goto("/#/access/acls")
+    await page.get_by_text("New ACL").click()
+    await user.fill("User", "printer")
+    await user.fill("Resource name", "live~pdf:*")
+    await user.do("Add ACL")
+    (rule,) = (await api("Access.ListRules", user="printer"))["rules"]
+    await api("Access.RemoveRules", rules=[rule])
+    assert rule["name"] == "live~pdf_x3a_*"

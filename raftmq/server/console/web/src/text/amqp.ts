@@ -1,7 +1,7 @@
 // Decodes the AMQP properties that a record keeps in its headers. See docs/reference/message-format.md.
 
 import type { Header } from "../api/schema";
-import { decode } from "./bytes";
+import { type Bytes, brief, decode, toBase64 } from "./bytes";
 import { clock } from "./numbers";
 
 const LAYOUT = "amqp:properties";
@@ -68,5 +68,52 @@ export function amqpProperties({ name, value }: Header): [string, string][] | un
       .map(([key, [label, format = String]]) => [label, format(String(found[key]))]);
   } catch {
     return undefined;
+  }
+}
+
+/** Decode the type-tagged field value at `at`, and return its text and its end. Throws if it is malformed. */
+function parseField(data: Bytes, at: number): [text: string, end: number] {
+  const view = new DataView(data.buffer);
+  const kind = String.fromCharCode(view.getUint8(at));
+  const start = at + 1;
+  if (kind === "V") return ["null", start];
+  if (kind === "t") return [String(view.getUint8(start) > 0), start + 1];
+  if (kind === "l") return [String(view.getBigInt64(start)), start + 8];
+  if (kind === "T") return [String(view.getBigUint64(start)), start + 8];
+  if (kind === "d") return [String(view.getFloat64(start)), start + 8];
+  if (kind === "D") return [String(view.getInt32(start + 1) / 10 ** view.getUint8(start)), start + 5];
+  const end = start + 4 + view.getUint32(start);
+  if (!"SxAF".includes(kind) || end > data.length) throw new RangeError("The field is malformed.");
+  if (kind === "S" || kind === "x") return [JSON.stringify(brief(toBase64(data.subarray(start + 4, end)))), end];
+  const items = [];
+  for (let next = start + 4; next < end;) {
+    const valueAt = kind === "F" ? next + 1 + view.getUint8(next) : next;
+    const [text, after] = parseField(data, valueAt);
+    items.push(kind === "F" ? `${new TextDecoder().decode(data.subarray(next + 1, valueAt))}: ${text}` : text);
+    next = after;
+  }
+  return [kind === "F" ? `{${items.join(", ")}}` : `[${items.join(", ")}]`, end];
+}
+
+const FIELD_TYPES: Record<string, string> = {
+  t: "boolean",
+  l: "integer",
+  T: "timestamp",
+  d: "float",
+  D: "decimal",
+  x: "bytes",
+  A: "array",
+  F: "table",
+};
+
+/** Format the header value that a binding matches. An empty AMQP string and any other type begin with a zero byte. */
+export function boundValue(base64: string): string {
+  const data = decode(base64);
+  if (data[0] === 0 && data.length === 1) return '""';
+  const type = data[0] === 0 && FIELD_TYPES[String.fromCharCode(data[1] ?? 0)];
+  try {
+    return type ? `${parseField(data, 1)[0]} (${type})` : brief(base64);
+  } catch {
+    return brief(base64);
   }
 }
