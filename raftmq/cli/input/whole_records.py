@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from raftmq.cli.input import line_reader
 from raftmq.cli.input.line_splitter import ReadOptions, RowError
 from raftmq.cli.input.record_parser import parse_json_lines, parse_json_object
+from raftmq.core.records.column_decoder import NullHeaderValue
 from raftmq.core.records.header_signatures import SEAL_HEADERS
 
 
@@ -47,16 +48,17 @@ def parse(line: bytes) -> WholeRecord:
         _bytes_field(fields, "value"),
         _bytes_field(fields, "key"),
         _integer_field(fields, "partition"),
-        [
-            (header["name"], _bytes_field(header, "value") or b"")
-            for header in headers
-            if header["name"] not in SEAL_HEADERS
-        ],
+        [(header["name"], _header_value(header)) for header in headers if header["name"] not in SEAL_HEADERS],
         _integer_field(fields, "timestamp_ms") or None,
         _integer_field(fields, "deliver_at_ms") or 0,
         _integer_field(fields, "expires_at_ms") or 0,
         _integer_field(fields, "priority") or 0,
     )
+
+
+def _header_value(header: dict[str, Any]) -> bytes:
+    value = _bytes_field(header, "value")
+    return NullHeaderValue() if value is None else value
 
 
 def _bytes_field(fields: dict[str, Any], name: str) -> bytes | None:

@@ -22,6 +22,7 @@ from raftmq.core.records.batch import (
     check_records,
     plain_records,
 )
+from raftmq.core.records.column_decoder import NullHeaderValue
 from raftmq.core.records.delays import DELAY_MAX_MS
 from raftmq.core.records.protobuf_wire import encode_headers, encode_record, encode_records, encode_with_headers
 from raftmq.errors import InvalidArgument
@@ -49,7 +50,7 @@ def record_to_proto(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
             timestamp_ms=to_epoch_ms(timestamp_ms, "timestamp_ms") if timestamp_ms else 0,
         )
         for name, content in header_pairs(headers) if headers else ():
-            message.headers.add(name=name, value=content)
+            message.headers.add(name=name, value=content, no_value=type(content) is NullHeaderValue)
         if record[4:] != _NO_OPTIONS:
             _set_options(message, record, clock)
     except AttributeError, TypeError, ValueError:
@@ -106,7 +107,9 @@ def _encode_other_headers(headers: Headers) -> bytes:
     pairs = header_pairs(headers)
     if encoded := encode_headers(pairs):
         return encoded
-    message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in pairs])
+    message = types_pb2.Record()
+    for name, value in pairs:
+        message.headers.add(name=name, value=value, no_value=type(value) is NullHeaderValue)
     check_records([message])
     return message.SerializeToString()
 

@@ -26,6 +26,12 @@ from raftmq.v1 import types_pb2
 Header = tuple[str, bytes]
 
 
+class NullHeaderValue(bytes):
+    """The value of a Kafka header that is null. It equals ``b""``, and becomes null again when it is produced."""
+
+    __slots__ = ()
+
+
 class Columns(NamedTuple):
     """The fields of a batch's records, as parallel columns. Some columns are infinite iterators, so use `offset_deltas`
     for the number of records.
@@ -81,9 +87,13 @@ def _split_headers_by_record(
     """
     counts = list(map(len, map(attrgetter("headers"), records[:])))
     if not len(joined.name) == len(joined.value) == sum(counts):
-        return [tuple([(header.name, header.value) for header in record.headers[:]]) for record in records]
+        return [tuple(map(_header_pair, record.headers[:])) for record in records]
     pairs = zip(joined.name[:], joined.value[:], strict=True)
     return list(map(tuple, map(islice, repeat(pairs), counts)))
+
+
+def _header_pair(header: types_pb2.Header) -> Header:
+    return header.name, header.value or (NullHeaderValue() if header.no_value else b"")
 
 
 def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | None:

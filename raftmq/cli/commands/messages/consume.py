@@ -31,6 +31,7 @@ from raftmq.client.consuming.commits import CommitMode
 from raftmq.client.consuming.group_options import AssignorName, GroupOptions
 from raftmq.client.queues.message import QueueMessage
 from raftmq.common.virtual_hosts import stored_name
+from raftmq.core.records.column_decoder import NullHeaderValue
 from raftmq.errors import OffsetOutOfRange, RaftmqError
 
 IDLE_NOTICE_AFTER_S = 5
@@ -276,7 +277,7 @@ def json_line(record: ConsumedRecord | QueueMessage, **more: object) -> bytes:
 
 def bytes_field(name: str, value: bytes | None) -> dict[str, str | None]:
     """Return a JSON field for bytes: ``NAME`` with text if they are valid UTF-8, or else ``NAME_base64``."""
-    if value is None:
+    if value is None or isinstance(value, NullHeaderValue):
         return {name: None}
     try:
         return {name: value.decode()}
