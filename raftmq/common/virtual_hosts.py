@@ -59,7 +59,7 @@ class VirtualHost:
     def broker_name(self, name: str) -> str:
         """Return the broker's name for a queue or an exchange. The empty name stays empty.
 
-        Escaping leaves valid names unchanged, so ``w1@host`` and ``w1_x40_host`` mean the same queue.
+        Escaping leaves valid names unchanged, so ``w1@host`` and ``w1_x40_host`` have the same result.
         """
         return _broker_name(self.prefix, name)
 

@@ -109,12 +109,21 @@ class Topology:
         if permission is not None and existing_queue.owner is not session:
             session.require_permissions(permission)  # the name may have turned out to be that of a topic
         _check_queue_exclusivity(existing_queue, session)
+        self._check_queue_spelling(session, name)
         if only_stream and not existing_queue.declared.is_stream:
             described = describe_resource("queue", name, session.vhost)
             raise precondition_failed(f"invalid arg 'x-stream-offset' for {described}: it was not declared as a stream")
         if permission is not None and permission.method is rpc_methods.RECEIVE:
             await self._make_topic_consumable(session, existing_queue.key)
         return existing_queue
+
+    def _check_queue_spelling(self, session: AmqpSession, name: str) -> None:
+        key = session.vhost.broker_name(name)
+        if (topic := self._cluster.image.topics.get(key)) is not None:
+            declared = parse_stored_declaration(topic.settings.amqp_settings)
+        else:
+            declared = self._queues.transient_declaration(key)
+        _check_spelling("queue", name, declared, session.vhost)
 
     def _topic_of_deleted_queue(self, key: str) -> TopicRecord | None:
         """Return the topic `key` if it still exists although the AMQP queue that it stored was deleted, and otherwise
@@ -151,6 +160,7 @@ class Topology:
                 continue
             if queue is not None:
                 _check_queue_exclusivity(queue, session, wanted)
+                self._check_queue_spelling(session, wanted.name)
                 declarations.require_equivalent(queue.declared, wanted, session.vhost)
                 await self._create_queue_group_early(session, key)
                 return queue
@@ -302,6 +312,7 @@ class Topology:
         if self._topic_of_deleted_queue(key) and self._topic_without_queue_group(key):
             return 0
         _check_queue_exclusivity(queue, session)
+        self._check_queue_spelling(session, name)
         left = 0
         with suppress(NotFound):
             left = await queue.count()
@@ -384,6 +395,7 @@ class Topology:
             exchange = await self._find_exchange(key)
         if exchange is None:
             raise not_found("exchange", name, vhost)
+        _check_spelling("exchange", name, parse_stored_declaration(exchange.label), vhost)
         return exchange
 
     async def require_exchange(self, session: AmqpSession, name: str) -> None:
@@ -431,6 +443,7 @@ class Topology:
         await session.require_and_audit_denial(Permission(rpc_methods.DELETE_EXCHANGE, request))
         if (exchange := await self._find_exchange(request.name)) is None:
             return
+        _check_spelling("exchange", name, parse_stored_declaration(exchange.label), session.vhost)
         if if_unused and self._has_bindings(exchange):
             raise precondition_failed(f"{describe_resource('exchange', name, session.vhost)} in use")
         request.force = ("", exchange.name) in self._cluster.image.ways
@@ -589,6 +602,15 @@ def _dead_letter_permissions(vhost: VirtualHost, declared: Declaration) -> list[
 def _reject_default_exchange(exchange: str) -> None:
     if not exchange:
         raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
+
+
+def _check_spelling(kind: str, name: str, declared: Declaration | None, vhost: VirtualHost) -> None:
+    """Raise AmqpError if `name` reaches a queue or exchange that was declared with another name, as ``n_x3a_1`` reaches
+    ``n:1``. One that another protocol created has no declaration, and answers to both."""
+    if declared is not None and declared.name != name and vhost.broker_name(declared.name) == vhost.broker_name(name):
+        raise precondition_failed(
+            f"cannot use {describe_resource(kind, name, vhost)}: its stored name belongs to '{declared.name}'"
+        )
 
 
 def _check_queue_exclusivity(queue: Queue, session: AmqpSession, wanted: Declaration | None = None) -> None:

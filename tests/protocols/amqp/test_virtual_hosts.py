@@ -312,3 +312,27 @@ def test_alternate_exchange_that_was_declared_later_is_listed(cluster: FrontEndC
             assert await alternate() == "live~the_x3a_rest"
 
     cluster.run(scenario())
+
+
+@pytest.mark.parametrize("durable", [True, False])
+def test_name_that_is_stored_like_a_declared_one_is_refused(cluster: FrontEndCluster, durable: bool) -> None:
+    name, alias = f"n:{durable}", f"n_x3a_{durable}"
+    requests = [
+        Queue.Declare(queue=alias, durable=durable),
+        Queue.Purge(queue=alias),
+        Queue.Delete(queue=alias),
+        Exchange.Declare(exchange=alias, passive=True),
+        Exchange.Delete(exchange=alias),
+    ]
+
+    async def scenario() -> None:
+        async with cluster.amqp(1, LIVE) as owner:
+            await owner.declare(name, lasts=durable)
+            await owner.exchange(name)
+            for node in (1, 2):
+                for request in requests:
+                    async with cluster.amqp(node, LIVE) as amqp:
+                        assert (await rejection(amqp.call(request))).code == 406, request
+            await owner.bind(name, name)
+
+    cluster.run(scenario())
