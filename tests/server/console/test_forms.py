@@ -242,7 +242,6 @@ async def test_typed_binding_headers_are_shown_with_their_types(page: Page, clus
 async def test_acl_form_takes_a_prefix_as_amqp_clients_write_it(page: Page, api: Api) -> None:
     user = Visitor(page)
     await page.goto("/#/access/acls")
-    await page.get_by_text("New ACL").click()
     await user.fill("User", "printer")
     await user.fill("Resource name", "live~pdf:*")
     await user.do("Add ACL")
