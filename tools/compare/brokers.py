@@ -13,7 +13,7 @@ from pathlib import Path
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.cluster_launcher import HOST, configuration, free_ports, running_cluster
 from tools.compare import install
-from tools.compare.cluster import NODES, PATIENCE_S, Cluster, expect
+from tools.compare.cluster import NODES, TIMEOUT_S, Cluster, expect
 
 RAFTMQ, KAFKA, NATS, RABBITMQ = "raftmq", "Kafka", "NATS", "RabbitMQ"
 
@@ -49,7 +49,7 @@ class _Processes:
         return process
 
     async def wait_listening(self, ports: Iterable[int]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             for port in ports:
                 while not await _is_listening(port):
                     has_failed = any(process.returncode for process in self._started)

@@ -16,7 +16,7 @@ from raftmq.client import QueueMessage
 from tools.compare.clients import amqp_client
 from tools.compare.clients.kafka_client import Kafka
 from tools.compare.clients.raftmq_client import count_records, create_topic, expect_drained
-from tools.compare.cluster import PATIENCE_S, Cluster, expect, expect_each_once, new_name, value_of
+from tools.compare.cluster import TIMEOUT_S, Cluster, expect, expect_each_once, new_name, value_of
 
 RECORDS = 100_000
 MESSAGES = 20_000
@@ -74,7 +74,7 @@ async def kafka_member(cluster: Cluster) -> Figures:
     kafka.send_all(kafka.producer(), topic, map(value_of, range(RECORDS)))
     with kafka.consumer() as consumer:
         consumer.subscribe([topic])
-        messages = iter(lambda: consumer.poll(PATIENCE_S), None)
+        messages = iter(lambda: consumer.poll(TIMEOUT_S), None)
         values = [next(messages).value()]
         with cluster.measure() as usage:
             values += [message.value() for message in islice(messages, RECORDS - 1)]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import psutil
 
 NODES = 3
-PATIENCE_S = 120
+TIMEOUT_S = 120
 """How long a workload waits for anything before it fails."""
 
 

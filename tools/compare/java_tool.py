@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tools.compare.cluster import PATIENCE_S, Cluster, Usage, WrongResult
+from tools.compare.cluster import TIMEOUT_S, Cluster, Usage, WrongResult
 
 RAMP_S = 4
 MEASURED_S = 10
@@ -53,7 +53,7 @@ class JavaTool:
 
     async def next_report(self, pattern: str) -> re.Match[str]:
         """Wait for the next line that matches `pattern`."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             async for data in self._output:
                 self._last_lines.append(line := data.decode(errors="replace"))
                 if report := re.search(pattern, line):

@@ -7,7 +7,7 @@ import time
 from confluent_kafka import TopicPartition
 
 from tools.compare.clients.kafka_client import Kafka, poll_until_true
-from tools.compare.cluster import PATIENCE_S, Cluster, expect, new_name, value_of
+from tools.compare.cluster import TIMEOUT_S, Cluster, expect, new_name, value_of
 
 TOPICS = 1_000
 RECORDS = 300_000
@@ -19,15 +19,15 @@ async def delete_topics(cluster: Cluster) -> tuple[float]:
     kafka = Kafka(cluster)
     kafka.create_topics(names := [new_name() for _ in range(TOPICS)])
     producer = kafka.producer()
-    producer.list_topics(timeout=PATIENCE_S)
+    producer.list_topics(timeout=TIMEOUT_S)
     for name in names:
         producer.produce(name, b"", on_delivery=kafka.note_delivery)
     kafka.flush(producer)
     del producer
     with cluster.measure() as usage:
-        for deleted in kafka.admin.delete_topics(names, operation_timeout=PATIENCE_S).values():
+        for deleted in kafka.admin.delete_topics(names, operation_timeout=TIMEOUT_S).values():
             deleted.result()
-        poll_until_true(lambda: kafka.admin.list_topics(timeout=PATIENCE_S).topics.keys().isdisjoint(names))()
+        poll_until_true(lambda: kafka.admin.list_topics(timeout=TIMEOUT_S).topics.keys().isdisjoint(names))()
     return (1000 * usage.elapsed_s / TOPICS,)
 
 
@@ -42,11 +42,11 @@ async def look_up_by_time(cluster: Cluster) -> tuple[float, float]:
 
     def look_up(offset: int) -> float:
         began_s = time.perf_counter()
-        [found] = consumer.offsets_for_times([TopicPartition(topic, 0, first_ms + offset)], PATIENCE_S)
+        [found] = consumer.offsets_for_times([TopicPartition(topic, 0, first_ms + offset)], TIMEOUT_S)
         expect(found.offset == offset, f"a lookup found offset {found.offset} instead of {offset}")
         return 1000 * (time.perf_counter() - began_s)
 
     with kafka.consumer() as consumer:
-        consumer.get_watermark_offsets(TopicPartition(topic, 0), PATIENCE_S)
+        consumer.get_watermark_offsets(TopicPartition(topic, 0), TIMEOUT_S)
         first = look_up(RECORDS - 7)
         return first, sum(look_up(number * 7919 % RECORDS) for number in range(1, LATER_LOOKUPS + 1)) / LATER_LOOKUPS

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from tools.compare import install, kafka_tools
 from tools.compare.brokers import BROKERS, KAFKA
-from tools.compare.cluster import PATIENCE_S, Cluster
+from tools.compare.cluster import TIMEOUT_S, Cluster
 from tools.compare.tables import Program, Row, Table, Workload, broker_of
 
 DATA = install.ROOT / "data"
@@ -63,4 +63,4 @@ async def _run_in_new_process(program: Program, cluster: Cluster) -> Sequence[fl
 
 def _run(program: Program, cluster: Cluster) -> Sequence[float]:
     cluster.wait_until_quiet()
-    return asyncio.run(asyncio.wait_for(program(cluster), 5 * PATIENCE_S))
+    return asyncio.run(asyncio.wait_for(program(cluster), 5 * TIMEOUT_S))

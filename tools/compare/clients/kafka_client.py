@@ -16,12 +16,12 @@ from confluent_kafka.cimpl import NewTopic
 from tenacity import retry, retry_if_exception_type, retry_if_result, stop_after_delay, wait_fixed
 
 from tools.compare.clients import Client
-from tools.compare.cluster import NODES, PATIENCE_S, Cluster, expect, new_name, value_of
+from tools.compare.cluster import NODES, TIMEOUT_S, Cluster, expect, new_name, value_of
 
 poll_until_true = retry(
     retry=retry_if_result(lambda is_true: not is_true) | retry_if_exception_type(KafkaException),
     wait=wait_fixed(0.02),
-    stop=stop_after_delay(PATIENCE_S),
+    stop=stop_after_delay(TIMEOUT_S),
 )
 
 
@@ -37,7 +37,7 @@ class Kafka:
         """Return when all replicas are in sync."""
 
         def is_in_sync() -> bool:
-            topics = self.admin.list_topics(timeout=PATIENCE_S).topics
+            topics = self.admin.list_topics(timeout=TIMEOUT_S).topics
             in_sync = [
                 len(partition.isrs)
                 for name in names
@@ -46,9 +46,9 @@ class Kafka:
             ]
             return in_sync == [NODES] * (partitions * len(names))
 
-        poll_until_true(lambda: len(self.admin.list_topics(timeout=PATIENCE_S).brokers) == NODES)()
+        poll_until_true(lambda: len(self.admin.list_topics(timeout=TIMEOUT_S).brokers) == NODES)()
         wanted = [NewTopic(name, partitions, NODES) for name in names]
-        for created in self.admin.create_topics(wanted, operation_timeout=PATIENCE_S).values():
+        for created in self.admin.create_topics(wanted, operation_timeout=TIMEOUT_S).values():
             created.result()
         poll_until_true(is_in_sync)()
 
@@ -86,12 +86,12 @@ class Kafka:
             self._failures.append(error)
 
     def flush(self, producer: Producer) -> None:
-        expect(not producer.flush(PATIENCE_S) and not self._failures, f"records were not sent: {self._failures[:1]}")
+        expect(not producer.flush(TIMEOUT_S) and not self._failures, f"records were not sent: {self._failures[:1]}")
 
     def count(self, topic: str, partitions: int = 1) -> int:
         with self.consumer() as consumer:
             return sum(
-                consumer.get_watermark_offsets(TopicPartition(topic, partition), PATIENCE_S)[1]
+                consumer.get_watermark_offsets(TopicPartition(topic, partition), TIMEOUT_S)[1]
                 for partition in range(partitions)
             )
 
@@ -172,7 +172,7 @@ class KafkaClient(Client):
         with self._kafka.consumer() as consumer:
             consumer.assign([TopicPartition(self._topic, 0, 0)])
             while len(values) < count:
-                messages = consumer.consume(min(500, count - len(values)), PATIENCE_S)
+                messages = consumer.consume(min(500, count - len(values)), TIMEOUT_S)
                 expect(messages, f"only {len(values)} of {count} records arrived")
                 values += [message.value() for message in messages]
         return values

@@ -11,7 +11,7 @@ from nats.js import JetStreamContext
 from tenacity import retry, stop_after_delay, wait_fixed
 
 from tools.compare.clients import WINDOW, QueueClient
-from tools.compare.cluster import NODES, PATIENCE_S, Cluster, expect, new_name, value_of
+from tools.compare.cluster import NODES, TIMEOUT_S, Cluster, expect, new_name, value_of
 
 
 @asynccontextmanager
@@ -20,10 +20,10 @@ async def connect(cluster: Cluster) -> AsyncIterator[NatsClient]:
     async with await nats.connect(urls) as connection:
         leader = await _create_stream(connection.jetstream(), stream := new_name())
     async with await nats.connect(urls[leader]) as connection:
-        yield NatsClient(connection.jetstream(timeout=PATIENCE_S), stream)
+        yield NatsClient(connection.jetstream(timeout=TIMEOUT_S), stream)
 
 
-@retry(wait=wait_fixed(0.1), stop=stop_after_delay(PATIENCE_S), reraise=True)
+@retry(wait=wait_fixed(0.1), stop=stop_after_delay(TIMEOUT_S), reraise=True)
 async def _create_stream(jetstream: JetStreamContext, name: str) -> int:
     """Return the number of the node that leads it. This fails until the servers have found each other."""
     await jetstream.add_stream(name=name, subjects=[name], num_replicas=NODES)
@@ -51,13 +51,13 @@ class NatsClient(QueueClient):
 
     async def read(self, count: int) -> list[bytes | None]:
         subscription = await self._jetstream.subscribe(self._stream, ordered_consumer=True)
-        return [(await subscription.next_msg(PATIENCE_S)).data for _ in range(count)]
+        return [(await subscription.next_msg(TIMEOUT_S)).data for _ in range(count)]
 
     async def work(self, count: int) -> list[bytes | None]:
         subscription = await self._jetstream.pull_subscribe(self._stream, durable="workers")
         values: list[bytes | None] = []
         while len(values) < count:
-            for message in await subscription.fetch(min(WINDOW, count - len(values)), timeout=PATIENCE_S):
+            for message in await subscription.fetch(min(WINDOW, count - len(values)), timeout=TIMEOUT_S):
                 values.append(message.data)
                 await message.ack()
         while (await subscription.consumer_info()).num_ack_pending:  # noqa: ASYNC110  nothing answers an ack
