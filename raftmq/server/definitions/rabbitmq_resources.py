@@ -118,7 +118,8 @@ def policy_resource(policy: PolicySet) -> Resource:
 
 def queue_resources(plan: Plan) -> Iterator[Resource]:
     for key, queue in plan.queues.items():
-        yield queue_resource(key, key, _effective(queue), queue.as_quorum and _effective(queue.as_quorum))
+        as_quorum = _effective(queue.as_quorum) if queue.as_quorum else None
+        yield queue_resource(key, key, _effective(queue), as_quorum)
 
 
 def _effective(queue: Queue) -> EffectiveDeclaration:

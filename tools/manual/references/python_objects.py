@@ -39,8 +39,8 @@ def describe(name: Name) -> Iterator[str]:
             _add_members(_definition(base).body, attributes, methods)
     rows = [(f"`{code}`".replace("|", "\\|"), escape(text)) for code, text in attributes.values()]
     yield table(("Member", "Meaning"), rows)
-    for name, method in methods.items():
-        yield f"### {value.__name__}.{name}" if name != "__init__" else f"### {value.__name__}()"
+    for method_name, method in methods.items():
+        yield f"### {value.__name__}.{method_name}" if method_name != "__init__" else f"### {value.__name__}()"
         yield from _function(method)
 
 
