@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Callable
 from functools import lru_cache
 
 from raftmq.common.auth.acl_rules import NAME_MAX, VHOST_SEPARATOR, is_internal_topic_name
@@ -117,8 +118,13 @@ def stored_acl_name(name: str) -> str:
         return stored_name(name)
     if prefix == f"/{VHOST_SEPARATOR}":
         return DEFAULT_VHOST.acl_wildcard
-    padded = stored_name(f"{prefix}z")  # No hash ends with this letter.
-    return f"{padded[:-1]}*" if padded.endswith("z") else name
+    return acl_prefix(prefix, stored_name) or name
+
+
+def acl_prefix(prefix: str, to_broker_name: Callable[[str], str]) -> str | None:
+    """Return the name of the ACL rule for all names that begin with `prefix`, or None if it is too long for one."""
+    padded = to_broker_name(f"{prefix}z")  # No hash ends with this letter.
+    return f"{padded[:-1]}*" if padded.endswith("z") else None
 
 
 def stored_pattern(pattern: str) -> str:

@@ -53,13 +53,6 @@ def _declared_name_and_arguments(key: str, label: str) -> tuple[str, Mapping[str
     return local_name(key), None
 
 
-def alternate_in_arguments(exchange: ExchangeRecord) -> str:
-    """Return the stored name of the alternate exchange that an AMQP client declared, or "". It need not exist."""
-    _, arguments = _declared_name_and_arguments(exchange.name, exchange.label)
-    name = (arguments or {}).get(definitions.ALTERNATE_EXCHANGE)
-    return name_in_same_vhost(exchange.name, name) if isinstance(name, str) else ""
-
-
 def policy_of_topic(image: MetadataImage, topic: TopicRecord) -> AppliedPolicy | None:
     """Return the policies that should apply to a stream or to a topic's work queues (queue groups), or None if none do.
     Any other topic gets no policy, even if share groups read it.

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from functools import partial
 
 from raftmq.common import rpc_methods
+from raftmq.common.amqp_labels import declared_alternate
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.exchanges import RouteHop
 from raftmq.core.metadata import exchanges as decisions
 from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.policy_reconciliation import alternate_in_arguments
 from raftmq.errors import (
     InvalidArgument,
     Outcome,
@@ -180,7 +180,7 @@ def binding_to_proto(binding: Binding) -> exchanges_pb2.Binding:
     return wire
 
 
-def _declared_alternate(image: MetadataImage, exchange: ExchangeRecord) -> str:
+def _existing_alternate(image: MetadataImage, exchange: ExchangeRecord) -> str:
     """Return the existing alternate exchange that was declared through any protocol, or "".
 
     An AMQP client may name one before it exists, and then only the label records it. Such a link is omitted if it
@@ -188,11 +188,11 @@ def _declared_alternate(image: MetadataImage, exchange: ExchangeRecord) -> str:
     """
     if exchange.alternate:
         return exchange.alternate
-    alternate = following = alternate_in_arguments(exchange)
+    alternate = following = declared_alternate(exchange.name, exchange.label)
     visited = set[str]()
     while following not in visited and (record := image.exchanges.get(following)) is not None:
         visited.add(following)
-        following = record.alternate or alternate_in_arguments(record)
+        following = record.alternate or declared_alternate(record.name, record.label)
     return alternate if visited and exchange.name not in visited else ""
 
 
@@ -202,7 +202,7 @@ def _exchange_to_proto(
     return exchanges_pb2.ExchangeInfo(
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
-        alternate_exchange=_declared_alternate(image, exchange),
+        alternate_exchange=_existing_alternate(image, exchange),
         bindings=() if brief else [binding_to_proto(binding) for binding in exchange.bindings],
         label=exchange.label,
     )

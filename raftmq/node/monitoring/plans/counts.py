@@ -21,13 +21,13 @@ def ready_messages(part: queue_pb2.QueueCounts) -> int:
     return part.ready + part.waiting + part.unseen
 
 
-def unacknowledged_messages(part: queue_pb2.QueueCounts) -> int:
+def unprocessed_messages(part: queue_pb2.QueueCounts) -> int:
     """Count the unfinished messages, except dead letters."""
     return ready_messages(part) + part.leased + part.delayed
 
 
 def format_queue_contents(partitions: Iterable[queue_pb2.QueueCounts]) -> str:
-    counts = [(unacknowledged_messages(part), part.parked) for part in partitions]
+    counts = [(unprocessed_messages(part), part.parked) for part in partitions]
     unprocessed = count(sum(number for number, _ in counts), "unprocessed message")
     return f"{unprocessed} and {count(sum(number for _, number in counts), 'dead letter')}"
 

@@ -15,7 +15,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.durations import describe_duration
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import count
-from raftmq.node.monitoring.plans.counts import queue_label, ready_messages, unacknowledged_messages
+from raftmq.node.monitoring.plans.counts import queue_label, ready_messages, unprocessed_messages
 from raftmq.node.monitoring.plans.plan_builder import PlanContext
 from raftmq.settings import DepthLimit, QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2
@@ -179,7 +179,7 @@ class _Counter:
         if self.new_group is not None:
             return await self.records(allowance) if self.new_group.retention != "log" else 0
         parts = await self._queue_counts(self.group)
-        return sum(max(0, unacknowledged_messages(part) - allowance) for part in parts)
+        return sum(max(0, unprocessed_messages(part) - allowance) for part in parts)
 
     async def ready(self) -> int:
         return sum(map(ready_messages, await self._queue_counts(self.group)))

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from raftmq.common.auth.acl_rules import ANY_NAME, EVERYONE, Resource, Rule
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.common.virtual_hosts import VirtualHost, acl_prefix
 from raftmq.core.metadata.policy_definitions import DEFAULT_EXCHANGE
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.server.definitions.rabbitmq.access_plan import (
@@ -153,10 +153,12 @@ def _meaning(pattern: str, vhost: VirtualHost) -> Hashable:
 
 def _acl_names(names: NameSet, vhost: VirtualHost) -> list[str]:
     """Return the names of the rules that match at least `names`. Raises InvalidArgument."""
-    padded = [vhost.broker_name(f"{prefix}z") for prefix in names.prefixes]
-    if not all(name.endswith("z") for name in padded):
-        raise InvalidArgument("a prefix among the exceptions is too long")
-    return sorted([*map(vhost.broker_name, names.names), *(f"{name[:-1]}*" for name in padded)])
+    rule_names = [vhost.broker_name(name) for name in names.names]
+    for prefix in names.prefixes:
+        if (rule_name := acl_prefix(prefix, vhost.broker_name)) is None:
+            raise InvalidArgument("a prefix among the exceptions is too long")
+        rule_names.append(rule_name)
+    return sorted(rule_names)
 
 
 def _translate(permission: Permission, vhost: VirtualHost) -> list[Rule]:
