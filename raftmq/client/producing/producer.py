@@ -158,13 +158,6 @@ class Producer[V = Value]:
 
         Raises the errors of `enqueue`, and any RaftmqError with the record's outcome.
         """
-        if (
-            type(value) is bytes
-            and not (headers or timestamp_ms)
-            and 0 == deliver_at_ms == deliver_after_ms == expires_at_ms == priority
-            and (plain := self._append_plain(value, key, partition)) is not None
-        ):
-            return await plain  # Going through `enqueue` would take a tenth of the client's work for this record.
         receipt = await self.enqueue(
             value,
             key,
