@@ -251,6 +251,7 @@ class BlockingUsers(_BlockingApi[Users]):
     withdraw_key = waited(Users.withdraw_key)
     list_keys = waited(Users.list_keys)
     list = waited(Users.list)
+    roles = waited(Users.roles)
     who_am_i = waited(Users.who_am_i)
 
 
