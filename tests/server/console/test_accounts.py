@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import Page, Route, expect
 
 from tests.server.console.conftest import window
 from tests.server.console.visitor import Visitor
@@ -33,6 +34,21 @@ async def log_in(page: Page, name: str, path: str) -> Visitor:
     return user
 
 
+async def delay_end_of_session(page: Page) -> None:
+    """Hold back the response that says why the session has ended until the page asks again."""
+    asked_again = asyncio.Event()
+
+    async def forward(route: Route) -> None:
+        asked_again.set()
+        asked_again.clear()
+        response = await route.fetch()
+        if "endReason" in await response.json():
+            await asked_again.wait()
+        await route.fulfill(response=response)
+
+    await page.route("**/api/session", forward)
+
+
 async def test_administrator_by_acl_is_shown_as_one_and_warned_before_deleting_themselves(
     home: Home, page: Page
 ) -> None:
@@ -44,10 +60,12 @@ async def test_administrator_by_acl_is_shown_as_one_and_warned_before_deleting_t
     await page.goto("/#/access?open=ada")
     await expect(page.get_by_role("row", name="ada administrator")).to_be_visible()
     await expect(page.get_by_role("row", name="billing user")).to_be_visible()
+    await delay_end_of_session(page)
     question = await user.do("Delete user")
     assert "your own account" in question
     assert "is an administrator" in question
     await user.reads("was deleted or changed their password")
+    await page.unroute_all(behavior="ignoreErrors")
 
 
 async def test_user_with_only_an_access_key_can_be_given_a_password(home: Home, page: Page) -> None:

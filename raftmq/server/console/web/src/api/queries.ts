@@ -85,19 +85,23 @@ export interface Session {
   others?: { node: number; host: string; port: number }[];
 }
 
-async function fetchSession(signal: AbortSignal): Promise<Session> {
+/** The node gives this only once, and that may be in response to a query that a newer one has replaced. */
+let reasonFromNode: string | undefined;
+
+async function fetchSession(): Promise<Session> {
   const before = queries.getQueryData<Session>(["session"]);
-  const session = await post<Session>("session", {}, signal, 4000);
+  const session = await post<Session>("session", {}, undefined, 4000);
+  reasonFromNode = session.needsLogin ? (session.endReason ?? reasonFromNode) : undefined;
   if (before?.account && session.account && before.account.rulesDigest !== session.account.rulesDigest) {
     void queries.invalidateQueries({ predicate: ({ queryKey }) => queryKey[0] !== "session" });
   }
   if (!session.needsLogin) return session;
-  // The node gives the reason only once, and a browser does not send an expired cookie at all.
+  // A browser does not send an expired cookie, so the node cannot tell that the session has expired.
   const earlier =
     before?.needsLogin === false
       ? "the session has ended: it has expired, or you have logged out in another tab"
       : before?.endReason;
-  return { ...session, endReason: session.endReason ?? earlier };
+  return { ...session, endReason: reasonFromNode ?? earlier };
 }
 
 export const useIsReadOnly = () => Boolean(useSession().data?.account?.isReadOnly);
@@ -106,7 +110,7 @@ export const useIsReadOnly = () => Boolean(useSession().data?.account?.isReadOnl
 export function useSession() {
   return useQuery({
     queryKey: ["session"],
-    queryFn: ({ signal }) => fetchSession(signal),
+    queryFn: fetchSession,
     refetchInterval: 4000,
     staleTime: 3000,
   });

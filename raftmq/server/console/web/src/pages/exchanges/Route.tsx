@@ -52,7 +52,7 @@ export function Route({ exchange, traced }: { exchange: ExchangeInfo; traced: (r
 function Publish({ exchange, routingKey, headers }: { exchange: string; routingKey: string; headers: string }) {
   const { fields, record: typed, piped, bytes } = useRecordFields();
   const routing = { exchange, routingKey, headers: [...parseHeaders(headers), ...(typed.headers ?? [])] };
-  // As with "raftmq publish", the record keeps all headers and the routing key. The node stores neither by itself.
+  // As with "raftmq publish", the record keeps all headers and the routing key. The node adds neither.
   const keyHeaders = routingKey ? [{ name: ROUTING_KEY, value: encode(routingKey) }] : [];
   const record = { ...typed, headers: [...routing.headers, ...keyHeaders] };
   const prepare = async (): Promise<Action> => {
