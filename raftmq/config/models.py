@@ -203,7 +203,7 @@ class Timeouts(Model):
     """The longest timeout that a transaction may ask for, by default one hour."""
     offsets_retention_ms: Annotated[int, Field(ge=0)] | None = None
     """An empty consumer group or share group expires after this long without use, and 0 means never. By default, a
-    group keeps its offsets for as long as its topics exist."""
+    group keeps its offsets for as long as its topics exist, unless the cluster nears its limit of groups."""
     share_record_lock_ms: Annotated[int, Field(ge=1_000, le=43_200_000)] = 30_000
     """The lock duration that a Kafka share group gets for a new topic, unless it sets its own."""
     downgrade_window_ms: Annotated[int, Field(ge=0, le=2**53)] = 3 * 86_400_000
