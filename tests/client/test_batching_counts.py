@@ -92,7 +92,7 @@ async def test_blocking_program_works_in_batches(
 
 
 def transact_for_each_batch(client: BlockingClient) -> None:
-    with client.consumer("orders", group="billing") as consumer:
+    with client.consumer("orders", group="invoicing") as consumer:
         for batch in consumer.batches():
             with client.transaction("billing", consumer) as transaction:
                 for record in batch.records:
@@ -106,15 +106,18 @@ def read_alone(client: BlockingClient) -> None:
         assert [record.offset for record in islice(consumer, RECORDS)] == list(range(RECORDS))
 
 
-@pytest.mark.parametrize("work", [read_alone, read_in_group, transact_for_each_batch])
 async def test_records_that_were_stored_one_by_one_are_read_in_batches(
-    cluster: Cluster, crossings: list[object], work: Callable[[BlockingClient], None]
+    cluster: Cluster, crossings: list[object]
 ) -> None:
+    """The programs share one topic, because filling it takes far longer than reading it."""
     fill(cluster.create("orders")[0], RECORDS, size=1)
     cluster.create("bills")
-    await program(cluster, work)
-    assert 0 < len(crossings) < CROSSINGS_MAX
-    assert len(cluster.calls) < CALLS_MAX
+    for work in (read_alone, read_in_group, transact_for_each_batch):
+        crossings.clear()
+        earlier_calls = len(cluster.calls)
+        await program(cluster, work)
+        assert 0 < len(crossings) < CROSSINGS_MAX, work.__name__
+        assert len(cluster.calls) - earlier_calls < CALLS_MAX, work.__name__
 
 
 async def test_batches_shrink_when_the_application_slows_down(
