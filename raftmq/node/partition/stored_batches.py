@@ -36,7 +36,7 @@ async def decode_piece_at(
         if not may_wait:
             return None
         piece = None
-        await memory.acquire(held + COPIES * size)
+        await memory.acquire(held + COPIES * size, is_resuming=True)  # the rows stay in memory meanwhile
     piece = piece or decode_in_one_piece(header, row.payload) or await decode_large_piece_at(row, header, offset)
     memory.resize(held + COPIES * len(piece.raw))
     return piece

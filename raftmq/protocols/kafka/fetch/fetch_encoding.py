@@ -76,7 +76,7 @@ async def encode_paced(
             continue
         size = stored + converted + COPIES * header.raw_size
         if not encoded:
-            await memory.acquire(size)
+            await memory.acquire(size, is_resuming=True)  # the batches stay in memory meanwhile
         elif converted >= max_bytes or waited_s > WAIT_MAX_S or not memory.try_resize(size):
             fetched = replace(fetched, batches=fetched.batches[: len(encoded)], next_offset=row.base_offset)
             break

@@ -16,6 +16,7 @@ import pytest
 from raftmq.common.ids import GroupId, Offset, Term
 from raftmq.core.records.kafka_batch import split_batches
 from raftmq.node.partition.partition_reader import FetchResult, OffsetBounds
+from raftmq.node.partition.stored_batches import decode_piece_at
 from raftmq.node.scheduling import memory_budget
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
@@ -25,6 +26,7 @@ from raftmq.protocols.kafka.wire import frames
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
+from raftmq.v1 import types_pb2
 from tests.differential.kafka_records import Producer, write_batch
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
@@ -162,6 +164,42 @@ def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluste
         assert readout.fetched.next_offset == sum(row.count for row in readout.fetched.batches)
 
     cluster.run(scenario())
+
+
+@pytest.mark.parametrize("converter", ["to Kafka's format", "to records"])
+def test_batch_that_waits_for_memory_to_be_converted_lets_no_other_read_in(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, converter: str
+) -> None:
+    """The batch is not counted while it waits, so each read that overtook it would add to the uncounted memory."""
+    local = cluster.sim.node_cores[0].local_partitions
+    monkeypatch.setattr(memory_budget, "SMALL_BYTES", 0)
+    budget = memory_budget.MemoryBudget(capacity=16)
+    order = []
+
+    async def read() -> None:
+        with Reservation(budget, Purpose.RESPONSES) as memory:
+            await memory.acquire(1_000)
+            order.append("read")
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            await produce(kafka, topic, 0, SMALL)
+        fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
+        [row] = fetched.batches
+        with Reservation(budget, Purpose.RESPONSES) as memory:
+            memory.resize(len(row.payload))
+            reading = asyncio.create_task(read())
+            await asyncio.sleep(0)
+            if converter == "to records":
+                await decode_piece_at(row, types_pb2.BatchHeader.FromString(row.header), 0, memory, may_wait=True)
+            else:
+                await encode_paced(fetched, 1 << 20, memory, topic, by_log=False)
+            order.append("converted")
+        await reading
+
+    cluster.run(scenario())
+    assert order == ["converted", "read"]
 
 
 def test_slow_partition_read_in_a_kafka_fetch_delays_no_other_partition_and_is_not_repeated(
