@@ -201,7 +201,7 @@ class HandlerLoop:
         self._buffer.demand.note_request(self._loop.time())
         if message in self._overdue:
             self._overdue.discard(message)
-            error = error and self._time_limit_error()
+            error = self._time_limit_error()
         if error is None:
             self._acks.add(message)
         else:

@@ -120,8 +120,8 @@ async def test_verdict_with_an_odd_argument_still_settles_the_message(verdict: A
     assert (partition.retried, partition.acked) == ([text], [])
 
 
-@pytest.mark.parametrize("is_async", [True, False])
-async def test_handler_that_exceeds_the_time_limit_gets_one_verdict(clock: LoopClock, is_async: bool) -> None:
+@pytest.mark.parametrize("kind", ["plain", "async", "async that catches its cancellation"])
+async def test_handler_that_exceeds_the_time_limit_gets_one_verdict(clock: LoopClock, kind: str) -> None:
     begun = []
     may_end = threading.Event()
 
@@ -131,10 +131,14 @@ async def test_handler_that_exceeds_the_time_limit_gets_one_verdict(clock: LoopC
 
     async def hang_in_task(message: QueueMessage) -> None:
         begun.append(message.offset)
-        await asyncio.Event().wait()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            if kind == "async":
+                raise
 
     partition = FailureRecordingPartition(1)
-    working = asyncio.create_task(work(partition.worker(lease_ms=60_000), hang_in_task if is_async else hang))
+    working = asyncio.create_task(work(partition.worker(lease_ms=60_000), hang if kind == "plain" else hang_in_task))
     await until(lambda: begun)
     for extensions in (1, 2):  # the lease lasts beyond the limit, so that the verdict arrives in time
         clock.advance(21)
