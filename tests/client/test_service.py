@@ -398,6 +398,24 @@ async def test_service_waits_for_the_cluster_and_repeats_a_function_that_fails(c
     assert not failures
 
 
+async def test_service_waits_for_a_topic_that_is_recreated_but_not_for_a_wrong_name(client, caplog):
+    values = []
+    stop = asyncio.Event()
+    job = client.queue("orders", "q").handled_by(lambda message: values.append(message.value))
+    serving = asyncio.create_task(client.serve(job, stop=stop))
+    await until(lambda: len(values) == 3)
+    await client.admin.delete_topic("orders")
+    await until(lambda: "is waiting for the cluster: UnknownTopic" in caplog.text or serving.done())
+    await client.admin.create_topic("orders", partitions=1)
+    await client.send_once("orders", [NewRecord(b"new")], message_id="m")
+    await until(lambda: b"new" in values or serving.done())
+    stop.set()
+    await serving
+    assert values[3:] == [b"new"]
+    with pytest.raises(errors.UnknownTopic):
+        await client.serve(client.queue("odrers", "q").handled_by(id), stop=asyncio.Event())
+
+
 async def test_acknowledgement_that_failed_long_ago_does_not_fail_the_end_of_the_service(cluster, client):
     stop = asyncio.Event()
 

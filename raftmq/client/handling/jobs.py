@@ -17,7 +17,7 @@ from raftmq.client.handling.stopping import Drainable, pause_unless_stopped
 from raftmq.client.handling.threads import OneThread
 from raftmq.client.net.protobuf_conversion import in_range
 from raftmq.client.times import Duration, to_ms
-from raftmq.errors import RaftmqError
+from raftmq.errors import RaftmqError, UnknownTopic
 
 _log = logging.getLogger("raftmq.service")
 
@@ -62,7 +62,7 @@ class Reader(Drainable, Protocol):
 
 
 class ReaderJob(Job):
-    """Opens `reader` and calls its method `run`, and repeats both for as long as the cluster is unavailable."""
+    """Opens `reader` and calls its method `run`, and repeats both for as long as the cluster or the topic is away."""
 
     def __init__(self, name: str, reader: Reader, run: Callable[..., Awaitable[None]]) -> None:
         super().__init__(name)
@@ -80,7 +80,8 @@ class ReaderJob(Job):
                     await self._reader.__aenter__()
                 await self._run_reader(stop=stop, around=around)
             except RaftmqError as error:
-                if not error.retriable:
+                may_be_recreated = isinstance(error, UnknownTopic) and self._reader._is_open
+                if not (error.retriable or may_be_recreated):
                     raise
                 self._reader._check_may_go_on()
                 _log.warning("%r is waiting for the cluster: %r", self, error)
