@@ -14,7 +14,9 @@ from raftmq.client.blocking.facade import Waited
 from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.errors import InvalidArgument
 from tests.client.fake_group import Coordinator, PartitionListener, blocking_consumer, consumer
+from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster
+from tests.support.client.consumer import fill
 from tests.support.client.leases import Partition
 
 pytestmark = pytest.mark.usefixtures("records")
@@ -122,3 +124,35 @@ def test_closing_a_consumer_does_not_commit_the_record_in_progress(thread: Inter
         assert [next(member).offset, next(member).offset] == [0, 1]
         member.close()
     assert coordinator.committed == 1
+
+
+@pytest.mark.parametrize("options", [{"start": "earliest", "until": "high_watermark"}, {"group": "g"}])
+async def test_cancellation_reaches_a_loop_whose_body_never_awaits(
+    cluster: Cluster, client: Client, clock: LoopClock, options: dict[str, str]
+) -> None:
+    fill(cluster.create("t")[0], 1, size=100)
+    seen = []
+
+    async def read() -> None:
+        async with client.consumer("t", **options) as consumer:
+            async for record in consumer:
+                if not seen:
+                    reading.cancel()
+                seen.append(record)
+                clock.advance(0.6)
+
+    reading = asyncio.create_task(read())
+    await asyncio.wait({reading})
+    assert reading.cancelled()
+    assert len(seen) <= 2
+
+
+async def test_second_loop_over_a_member_is_refused(cluster: Cluster, client: Client) -> None:
+    (partition,) = cluster.create("t")
+    async with client.consumer("t", group="g") as member:
+        first = asyncio.ensure_future(anext(member))
+        await asyncio.sleep(0)
+        with pytest.raises(RuntimeError, match="another task or thread is iterating"):
+            await asyncio.wait_for(anext(member), 20)
+        fill(partition, 1)
+        assert (await first).offset == 0

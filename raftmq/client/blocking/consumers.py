@@ -165,7 +165,7 @@ class BlockingGroupConsumer[V = bytes | None](Facade[GroupConsumer[V]]):
         self._client_thread.check()
         inner = self._inner
         while (record := inner._take_record()) is None:
-            if not self._thread.run(inner._begin_turn(OwnedPartition.offset_after_next)):
+            if not self._thread.run(inner._begin_turn(OwnedPartition.offset_after_next, threading.get_ident())):
                 raise StopIteration
         return record
 
@@ -186,7 +186,7 @@ class _GroupBatches[V]:
 
     def __next__(self) -> ConsumedBatch[V]:
         inner = self._consumer._inner
-        while self._consumer._thread.run(inner._begin_batch_turn()):
+        while self._consumer._thread.run(inner._begin_batch_turn(threading.get_ident())):
             if (batch := inner._take_batch()) is not None:
                 return batch
         raise StopIteration

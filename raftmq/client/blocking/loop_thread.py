@@ -15,6 +15,10 @@ from weakref import WeakSet
 from raftmq.client.mailbox import Mailbox
 from raftmq.client.net.event_loop import check_not_monkey_patched, refuse_after_fork
 
+CANCELLATION_S = 1.0
+"""How long the tasks that outlive the client get to end. One may be waiting for the very thread that closes it."""
+_CLOSED = "the client is closed"
+
 _threads: WeakSet[LoopThread] = WeakSet()
 
 
@@ -50,6 +54,7 @@ class LoopThread:
         """The waits that were interrupted to raise `_exit_exception`."""
         self._is_exit_pending = False
         """Whether `_exit_exception` still has to be raised in an application thread."""
+        self._is_cancelling_tasks = False
         self._is_stopping = False
 
     @cached_property
@@ -80,7 +85,7 @@ class LoopThread:
 
     def run[R](self, work: Coroutine[Any, Any, R]) -> R:
         """Wait for the result of `work`, and cancel it if the wait is interrupted. It begins after everything that
-        was posted to the mailbox.
+        was posted to the mailbox. Raises RuntimeError if the client is closed before `work` has ended.
         """
         if not self.is_here:
             work.close()
@@ -91,14 +96,21 @@ class LoopThread:
                 "a callback that runs on the client's thread cannot wait for the client, because that would "
                 "deadlock: make blocking calls from another thread"
             )
+        if self._is_stopping:
+            work.close()
+            raise RuntimeError(_CLOSED)
         self.mailbox.hurry()
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         self._waiter_futures.add(future)
         try:
+            if not self.is_running:  # `stop` may have missed this future
+                future.cancel()
             result = future.result()
         except BaseException:
             if future in self._interrupted_waiters and self._exit_exception is not None:
                 raise self._exit_exception from None
+            if self._is_cancelling_tasks and future.cancelled():
+                raise RuntimeError(_CLOSED) from None
             future.cancel()
             raise
         finally:
@@ -135,14 +147,24 @@ class LoopThread:
             self.raise_exit()
 
     def stop(self) -> None:
+        """End the thread, and with it the calls for which other threads are waiting."""
+        self._is_cancelling_tasks = True
         try:
-            self.run(self.mailbox.loop.shutdown_asyncgens())
+            self.run(_cancel_other_tasks())
         finally:
             self._is_stopping = True
             self._loop.call_soon_threadsafe(self._loop.stop)
             assert self._thread is not None
             self._thread.join()
+            for future in tuple(self._waiter_futures):
+                future.cancel()
             self._loop.close()
+
+
+async def _cancel_other_tasks() -> None:
+    if cancelled := [task for task in asyncio.all_tasks() if task is not asyncio.current_task() and task.cancel()]:
+        await asyncio.wait(cancelled, timeout=CANCELLATION_S)
+    await asyncio.get_running_loop().shutdown_asyncgens()
 
 
 async def run_in_thread[R](work: Callable[[], R]) -> R:

@@ -11,6 +11,7 @@ from typing import Any
 from raftmq.client.blocking.facade import Facade
 from raftmq.client.blocking.loop_thread import LoopThread
 from raftmq.client.blocking.receipts import CallbackReceiver, DeliveryCallback, DeliveryCallbacks, ThreadReceiptFuture
+from raftmq.client.completion.failures import is_interruption
 from raftmq.client.producing.producer import UNSCHEDULED, Producer
 from raftmq.client.producing.receipts import ReceiptFuture, Unwatched
 from raftmq.client.times import Duration, Time
@@ -118,7 +119,7 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
 
         `on_delivery` is called with the record's receipt, or with its error and outcome. Without a callback, errors
         that can be detected locally are raised (InvalidArgument, MessageTooLarge, UnknownPartition), and later errors
-        are raised by `flush` and by closing.
+        are raised by `flush` and by closing. So is an error whose callback raises an exception.
 
         Raises Overloaded, without queueing the record, if 64 MiB or a larger ``buffer_bytes`` are already waiting.
         """
@@ -131,7 +132,7 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
         except RaftmqError as error:
             if on_delivery is None or isinstance(error, Overloaded):
                 raise
-            self._client_thread.mailbox.post(self._callbacks.call, on_delivery, error)
+            self._inner._hand_over_failure(receiver, error)
 
     def enqueue_batch(
         self,
@@ -160,13 +161,15 @@ class BlockingProducer[V = Value](Facade[Producer[V]]):
 
     def __exit__(self, *raised: Any) -> None:
         try:
-            if self._client_thread.is_running:
+            if self._client_thread.is_running and not is_interruption(raised[1]):  # a second Ctrl-C must end closing
                 self._client_thread.run(self._wait_for_records())
         except SystemExit:  # raised by a callback; the other records are still delivered
             self._client_thread.run(self._wait_for_records())
             raise
         finally:
             super().__exit__(*raised)
+        if self._client_thread.is_running:
+            self._client_thread.run(self._callbacks.wait())
 
     def _take_space(self, size: int) -> None:
         budget = self._inner._buffer_budget

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from raftmq.client.blocking.loop_thread import LoopThread
@@ -86,14 +87,18 @@ class DeliveryCallbacks:
         self._tasks: set[asyncio.Task[None]] = set()
         """Asynchronous callbacks that have not ended yet."""
 
-    def call(self, callback: DeliveryCallback, end: RecordReceipt | RaftmqError) -> None:
+    def call(
+        self, callback: DeliveryCallback, end: RecordReceipt | RaftmqError, on_failure: Callable[[], None] | None = None
+    ) -> None:
+        """Pass `end` to `callback`, and call `on_failure` if that raises an error."""
         try:
             result = callback(end)
         except BaseException as error:  # noqa: BLE001  it must not stop other records
-            self._on_error(error)
+            self._on_error(error, on_failure)
             return
         if result is not None and inspect.isawaitable(result):
-            task = asyncio.create_task(self._await_callback(result), name="raftmq-on-delivery")
+            rest = self._await_callback(result, on_failure)
+            task = asyncio.create_task(rest, name="raftmq-on-delivery", eager_start=True)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -102,22 +107,24 @@ class DeliveryCallbacks:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    async def _await_callback(self, result: Awaitable[object]) -> None:
+    async def _await_callback(self, result: Awaitable[object], on_failure: Callable[[], None] | None) -> None:
         try:
             await result
         except BaseException as error:  # noqa: BLE001
-            self._on_error(error)
+            self._on_error(error, on_failure)
 
-    def _on_error(self, error: BaseException) -> None:
+    def _on_error(self, error: BaseException, on_failure: Callable[[], None] | None) -> None:
         if isinstance(error, SystemExit | KeyboardInterrupt):
             self._thread.leave(error)
-        else:
-            context = {"message": "a delivery callback failed", "exception": error}
-            asyncio.get_running_loop().call_exception_handler(context)
+            return
+        if on_failure is not None:
+            on_failure()
+        context = {"message": "a delivery callback failed", "exception": error}
+        asyncio.get_running_loop().call_exception_handler(context)
 
 
 class CallbackReceiver:
-    """Passes a record's result to its delivery callback, which thereby takes its error."""
+    """Passes a record's result to its delivery callback, which takes the record's error unless it raises."""
 
     __slots__ = ("_callback", "_callbacks")
 
@@ -130,4 +137,4 @@ class CallbackReceiver:
 
     def fail(self, error: RaftmqError, failure: Failure, records: int, /) -> None:
         failure.add(-records)
-        self._callbacks.call(self._callback, error)
+        self._callbacks.call(self._callback, error, partial(failure.add, records))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from threading import get_ident
 from typing import Any, Self
@@ -23,6 +24,8 @@ class BlockingTransaction(Facade[Transaction]):
     thread."""
 
     _what = "transaction"
+    _earlier_error: BaseException | None = None
+    """The exception that was being handled when the transaction began, and so has not interrupted it."""
     commit_offsets = waited(Transaction.commit_offsets)
 
     @property
@@ -58,9 +61,29 @@ class BlockingTransaction(Facade[Transaction]):
         self._expect_open()
         self._inner._add_message(message.inner if isinstance(message, BlockingMessage) else message)
 
+    def close(self) -> None:
+        """Commit, as leaving the ``with`` block does.
+
+        In a ``finally`` or ``except`` clause for an exception that has interrupted the transaction, this aborts
+        instead, and raises that exception.
+        """
+        error = sys.exception()
+        if error is None or error is self._earlier_error:
+            super().close()
+        else:
+            self.__exit__(type(error), error, error.__traceback__)
+            raise error
+
     def __enter__(self) -> Self:
         self._inner._calling_thread = get_ident()
+        self._earlier_error = sys.exception()
         return super().__enter__()
+
+    def __exit__(self, *raised: Any) -> None:
+        if raised[1] is None and self._client_thread.is_here:
+            self._client_thread.run(self._inner.__aexit__(*raised))  # this raises if the client is closed
+        else:
+            super().__exit__(*raised)
 
     def _expect_open(self) -> None:
         self._client_thread.check()

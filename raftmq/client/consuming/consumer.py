@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 from raftmq.client.consuming.batch_pace import BatchPace
 from raftmq.client.consuming.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
 from raftmq.client.net import protobuf_conversion
-from raftmq.client.net.event_loop import BatchIterator, LoopAffinity
+from raftmq.client.net.event_loop import BatchIterator, LoopAffinity, YieldTimer
 from raftmq.client.net.protobuf_conversion import select_partition_numbers, to_timestamp, validating_constructor
 from raftmq.client.net.router import Router
 from raftmq.client.retry import may_retry_read
@@ -157,6 +157,8 @@ class Consumer[V = bytes | None]:
         self._records_since_yield = 0
         """The number of records taken since the consumer last yielded to other tasks."""
         self._loop_affinity = LoopAffinity("the consumer")
+        self._time: Callable[[], float] = float
+        self._yield_timer = YieldTimer()
 
     def position(self, partition: int) -> int:
         """Return the offset of the next record that iteration yields for `partition`. Raises UnknownPartition."""
@@ -183,6 +185,8 @@ class Consumer[V = bytes | None]:
         return self
 
     async def __anext__(self) -> ConsumedRecord[V]:
+        if self._time() >= self._yield_timer.due_at:
+            await self._yield_timer.yield_now()
         for record in self._records:
             self._last_returned_record = record
             return record
@@ -212,6 +216,8 @@ class Consumer[V = bytes | None]:
     async def next_batch(self) -> ConsumedBatch[V] | None:
         """Return the next batch, or None at the end. After an error or cancellation, the next call resumes."""
         self._note_position()
+        if self._time() >= self._yield_timer.due_at:
+            await self._yield_timer.yield_now()
         try:
             fetcher, batch = await self._next_batch()
         except StopAsyncIteration:
@@ -263,6 +269,7 @@ class Consumer[V = bytes | None]:
         for partition in select_partition_numbers(topic, self._partitions):
             self._read(partition, starts[partition], ends.get(partition), may_be_newer=True)
         self._loop_affinity.bind_to_running_loop()
+        self._time = asyncio.get_running_loop().time
         if self._partitions is None and self._until is None:
             self._router.metadata.watchers.add(self._add_new_partitions)
             self._add_new_partitions()

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from raftmq.client.consuming.commits import (
     CommitMetadata,
@@ -56,6 +56,17 @@ TURN_S = 1.0
 """How long the records of one batch are returned before the other partitions get their turn."""
 
 
+class _Waiter(NamedTuple):
+    """The task that waits for the next turn, and the thread of the blocking client for which it does so."""
+
+    task: asyncio.Task[Any]
+    thread: int | None
+
+    def excludes(self, other: _Waiter) -> bool:
+        """A thread that asks again has given up its earlier wait, although Ctrl-C may have left that running."""
+        return not self.task.cancelling() and (self.thread is None or self.thread != other.thread)
+
+
 class GroupConsumer[V = bytes | None](GroupMember):
     """Reads the partitions that a consumer group assigns to it.
 
@@ -88,6 +99,7 @@ class GroupConsumer[V = bytes | None](GroupMember):
 
     _turn_partition: OwnedPartition | None = None
     _turn_began_at = 0.0
+    _waiter: _Waiter | None = None
 
     # -- assignment and positions ----------------------------------------------------------------------------------
 
@@ -273,20 +285,38 @@ class GroupConsumer[V = bytes | None](GroupMember):
         self._membership.processing_since = now
         return owned.batch
 
-    async def _begin_batch_turn(self) -> bool:
-        return await self._begin_turn(lambda owned: owned.pending_end)
+    async def _begin_batch_turn(self, thread: int | None = None) -> bool:
+        return await self._begin_turn(lambda owned: owned.pending_end, thread)
 
-    async def _begin_turn(self, after: Callable[[OwnedPartition], int]) -> bool:
+    async def _begin_turn(self, after: Callable[[OwnedPartition], int], thread: int | None = None) -> bool:
         """Mark the current record as processed, and wait until a partition has records that may be returned. Return
         False once the consumer is closed.
 
         `after` gives the offset after the records that will be returned next.
         """
         self._loop_affinity.check()
+        task = asyncio.current_task()
+        assert task is not None
+        waiter = _Waiter(task, thread)
+        if self._waiter is not None and self._settings.commit == "after" and self._waiter.excludes(waiter):
+            raise RuntimeError(
+                "another task or thread is iterating over this consumer, so one would commit the other's unfinished "
+                "records: give each its own consumer, or use a queue"
+            )
+        self._waiter = waiter
+        try:
+            return await self._wait_for_turn(after)
+        finally:
+            if self._waiter is waiter:
+                self._waiter = None
+
+    async def _wait_for_turn(self, after: Callable[[OwnedPartition], int]) -> bool:
         self._barrier.forget_taken()
         while True:
             self._mark_processed()
             self._rotate_partitions()
+            if self._time() >= self._yield_timer.due_at:
+                await self._yield_timer.yield_now()
             await self._membership.allow_overdue_heartbeat()
             owned = await self._wait_for_ready_partition(after)
             if owned is None:

@@ -26,6 +26,7 @@ from raftmq.client.consuming.commits import (
     OwnedPartition,
     PausedPartitions,
     high_watermarks,
+    is_in_callback,
     raise_first_rejection,
     run_callback,
     starting_offsets,
@@ -35,7 +36,7 @@ from raftmq.client.consuming.membership import Assignment, MemberSettings, Membe
 from raftmq.client.consuming.transaction_offsets import TransactionOffsets
 from raftmq.client.handling.sender import Sender
 from raftmq.client.net.coordinator import CoordinatorClient
-from raftmq.client.net.event_loop import LoopAffinity
+from raftmq.client.net.event_loop import LoopAffinity, YieldTimer
 from raftmq.client.net.router import Router
 from raftmq.errors import (
     InternalError,
@@ -95,12 +96,14 @@ class GroupMember:
         self._may_take_until = -inf
         """The event loop time from which `_take_record` needs `_begin_turn` first."""
         self._time: Callable[[], float] = float
+        self._yield_timer = YieldTimer()
         self._round_robin_order: list[OwnedPartition] = []
         self._changed = asyncio.Event()
         self._lost_partitions: list[Partition] = []
         self._due = asyncio.Event()
         self._error: BaseException | None = None
         self._is_closed = False
+        self._close_lock = asyncio.Lock()
         self._loop_affinity = LoopAffinity("the consumer")
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -159,6 +162,11 @@ class GroupMember:
 
         With an instance id, the partitions stay reserved for a successor until the session expires.
         """
+        # A second call waits for the first, unless the first may be waiting for the callback that makes it.
+        async with contextlib.nullcontext() if is_in_callback() else self._close_lock:
+            await self._commit_and_leave()
+
+    async def _commit_and_leave(self) -> None:
         has_overslept = self._membership.is_expired_by_loop_stall  # read first: the next heartbeat may reset it
         if self._processing_partition is None and not self._is_closed:
             self._barrier.forget_taken()

@@ -150,6 +150,20 @@ def is_current_task_cancelling() -> bool:
     return task is None or task.cancelling() > 0
 
 
+class YieldTimer:
+    """Lets a cancellation and other tasks through, while a loop over buffered records never has to wait."""
+
+    INTERVAL_S = 0.1
+
+    def __init__(self) -> None:
+        self.due_at = 0.0
+        """The event loop time from which the loop should call `yield_now`."""
+
+    async def yield_now(self) -> None:
+        await asyncio.sleep(0)
+        self.due_at = asyncio.get_running_loop().time() + self.INTERVAL_S
+
+
 class SingleFlight[Result]:
     """Runs `work` at most once at a time. Concurrent callers share its result, and can each give up independently."""
 

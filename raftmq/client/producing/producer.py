@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -53,6 +54,8 @@ from raftmq.errors import (
     with_outcome,
 )
 from raftmq.v1 import broker_pb2
+
+_log = logging.getLogger("raftmq.producer")
 
 YIELD_PASSES = 4
 """The number of event loop iterations that a busy `enqueue` loop gives up per batch. Sending a batch, and reading an
@@ -261,6 +264,10 @@ class Producer[V = Value]:
         if not self._takes_handovers:  # another thread may have closed the producer meanwhile
             raise self._not_open_error("with")
 
+    def _hand_over_failure(self, receiver: Receiver[RecordReceipt], error: RaftmqError) -> None:
+        """Fail a record that `_hand_over` has rejected like one that a node has rejected. Any thread may call this."""
+        self._mailbox.post(self._fail, error, [receiver], [records_of_caller(self._loop_id)])
+
     # -- many records
 
     async def send_batch(
@@ -389,10 +396,22 @@ class Producer[V = Value]:
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        self._is_interrupted |= is_interruption(error)
+        if is_interruption(error):
+            self._is_interrupted = True
+            self._log_why_closing_waits()
         await close_at_end_of_block(self.close(), error)
 
     # -- inside
+
+    def _log_why_closing_waits(self) -> None:
+        batches = [batch for sender in self._senders.values() for batch in sender.unfinished_batches()]
+        if error := next(filter(None, (batch.last_error for batch in batches)), None):
+            _log.warning(
+                "closing waits for %d unsent records for %s, unless it is interrupted too: %r",
+                sum(batch.count for batch in batches),
+                self.topic,
+                error,
+            )
 
     async def _try_to_find_topic(self) -> None:
         """Find the topic if the cluster answers soon, so that a wrong name is an error when the producer opens."""

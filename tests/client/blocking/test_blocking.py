@@ -167,10 +167,35 @@ async def test_failing_delivery_callback_does_not_stop_the_producer(
             producer.post(b"bad", partition=7, on_delivery=fail)
             producer.post(b"b", on_delivery=ends.append)
 
-    await program(cluster, work)
+    with pytest.raises(errors.UnknownPartition):
+        await program(cluster, work)
     assert partition.values() == [b"a", b"b"]
     assert len(ends) == 1
     assert caplog.text.count("a delivery callback failed") == 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_error_that_a_delivery_callback_raises_again_is_not_taken(cluster: Cluster, is_async: bool) -> None:
+    fill(cluster.create("orders")[0], 1)
+    cluster.create("t")
+    cluster.script("Produce", Fault(refuse=errors.CorruptBatch("as scripted")))
+
+    def check(end: End) -> None:
+        if isinstance(end, RaftmqError):
+            raise end
+
+    async def check_in_task(end: End) -> None:
+        check(end)
+
+    def work(client: BlockingClient) -> None:
+        with client.consumer("orders", group="billing") as consumer, client.producer("t") as producer:
+            producer.post(next(consumer).value, on_delivery=check_in_task if is_async else check)
+            for finish in (consumer.commit, producer.flush):
+                with pytest.raises(errors.CorruptBatch):
+                    finish()
+            producer.clear_failures()
+
+    await program(cluster, work)
 
 
 async def test_blocking_producer_post_raises_on_invalid_records_and_flush_on_delivery_failures(

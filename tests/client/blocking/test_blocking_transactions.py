@@ -143,3 +143,33 @@ async def test_blocking_transaction_acks_queue_messages_at_commit(cluster: Clust
     await program(cluster, work)
     assert (len(queue.reserved), queue.acked) == (3, [])
     assert queue.reserved_for == [end.transaction for end in cluster.requests(rpc_methods.END_TRANSACTION)]
+
+
+async def test_close_commits_only_a_transaction_that_no_exception_has_interrupted(cluster: Cluster) -> None:
+    (bills,) = cluster.create("bills")
+
+    def bill(client: BlockingClient, value: bytes, divisor: int) -> float:
+        transaction = client.transaction("billing").open()
+        try:
+            transaction.send("bills", value)
+            return 1 / divisor
+        finally:
+            transaction.close()
+
+    def work(client: BlockingClient) -> None:
+        bill(client, b"finished", 1)
+        try:
+            bill(client, b"interrupted", 0)
+        except ZeroDivisionError:
+            bill(client, b"begun while handling an error", 1)
+
+    await program(cluster, work)
+    assert bills.values() == [b"finished", b"begun while handling an error"]
+
+
+async def test_transaction_that_outlives_its_client_does_not_look_committed(cluster: Cluster) -> None:
+    def work(client: BlockingClient) -> None:
+        with pytest.raises(RuntimeError, match="the client is closed"), client.transaction("billing"):
+            client.close()
+
+    await program(cluster, work)
