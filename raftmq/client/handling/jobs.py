@@ -62,7 +62,7 @@ class Reader(Drainable, Protocol):
 
 
 class ReaderJob(Job):
-    """Opens `reader` and calls its method `run`, and repeats both for as long as the cluster or the topic is away."""
+    """Opens `reader` and calls its method `run`, and repeats both while the cluster or the topic is unavailable."""
 
     def __init__(self, name: str, reader: Reader, run: Callable[..., Awaitable[None]]) -> None:
         super().__init__(name)
