@@ -102,6 +102,16 @@ def released_cluster(tmp_path: Path, released_python: str) -> Iterator[LocalClus
     show_logs(cluster)
 
 
+async def until_registered(client):
+    """Wait until the cluster has taken note of this release. Nodes are ready up to a maintenance round before that."""
+
+    async def is_registered():
+        known = (await client.cluster.describe()).version
+        return known.newest == CLUSTER_VERSION and known.version >= MIN_VERSION
+
+    await until(is_registered)
+
+
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
 @pytest.mark.parametrize("release", RELEASES[-3:-1], ids=lambda release: release.version)
 async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
@@ -134,6 +144,7 @@ async def test_rolling_upgrade_from_an_earlier_release_stops_at_the_first_node(
         await cluster.stop_all()
     cluster.python = sys.executable
     async with running_cluster(cluster), raftmq.connect(cluster.bootstrap) as client:
+        await until_registered(client)
         assert (await client.cluster.describe()).version.version == MIN_VERSION
         await released_data.check(client, node, release.cluster_version)
 
@@ -164,6 +175,7 @@ async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(release, 
             assert (
                 (running == {raftmq.__version__}) if python == sys.executable else (raftmq.__version__ not in running)
             )
+        await until_registered(client)
         await client.cluster.raise_version(CLUSTER_VERSION)
         await roll(sys.executable)
 
@@ -197,6 +209,7 @@ async def test_ignored_amqp_arguments_are_stored_only_once_no_node_can_be_downgr
         cluster.python = sys.executable
         await cluster.start(1)
         await cluster.wait_ready()
+        await until_registered(client)
         async with dialled(ports["amqp_port"]) as amqp:
             await amqp.open("guest", "guest")
             await amqp.declare("declared", x_max_length=5, x_queue_mode="lazy")
