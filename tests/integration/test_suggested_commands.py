@@ -32,6 +32,7 @@ VALUES = {
     **dict.fromkeys(("partition.partition", "part.partition", "start"), "0"),
     **dict.fromkeys(("quote(name)", "quote(throttle.group)"), "audit"),
     **dict.fromkeys(("node", "number"), "3"),
+    "node.drain_operation_id": "1",
     "part.lost_end": "LOST",
 }
 """The value of each expression in a command. An unknown expression fails the test."""
