@@ -16,6 +16,7 @@ import tenacity
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config.models import Limits
+from raftmq.node.scheduling.memory_budget import COPIES
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
@@ -45,6 +46,10 @@ async def node(tmp_path):
 
 def peak_bytes(node):
     return 1024 * int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.pid(1)}/status").read_text())[1])
+
+
+def reset_peak(node):
+    Path(f"/proc/{node.pid(1)}/clear_refs").write_text("5")
 
 
 def is_told_to_retry(error):
@@ -152,6 +157,19 @@ async def test_kafka_request_that_the_memory_limit_cannot_hold_is_rejected_unrea
         await client.admin.create_topic("scans", partitions=1)
         assert await produce(kafka, "scans", bytes(95 * MIB)) == ErrorCode.MESSAGE_TOO_LARGE
     assert peak_bytes(node) < LIMIT
+
+
+async def test_fetch_of_a_large_plain_record_takes_little_more_than_the_copies_that_it_reserves(node):
+    size = 30 * MIB
+    async with raftmq.connect(node.bootstrap) as client, connect(kafka_address(node)) as kafka:
+        await client.admin.create_topic("packed", partitions=1)
+        assert not await produce(kafka, "packed", batch_of("zstd", records=[(None, bytes(size), [])]))
+    reset_peak(node)
+    before = peak_bytes(node)
+    async with grpc.aio.insecure_channel(node.bootstrap, [("grpc.max_receive_message_length", -1)]) as channel:
+        request = broker_pb2.FetchRequest(topic="packed", partition=0, offset=0, plain_records=True)
+        assert len((await broker_pb2_grpc.BrokerStub(channel).Fetch(request)).records[0].record.value) == size
+    assert peak_bytes(node) - before < (COPIES + 1.5) * size
 
 
 LOADS = (fan_out, decompress, flood, freeze_readers)

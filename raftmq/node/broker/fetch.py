@@ -25,6 +25,7 @@ from raftmq.core.records.batch import (
     parse_stored_header_into,
 )
 from raftmq.core.records.batch_pieces import Piece
+from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes, varint
 from raftmq.errors import InvalidArgument, NoLeader, NotLeader, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -219,15 +220,17 @@ async def unpack(
             report_skipped(partition_name, row, piece)
         if is_budget_exhausted():
             await pause()
-        for position, record in _records_with_offsets(row, piece, offset):
+        for position, record, record_bytes in _records_with_offsets(row, piece, offset):
             # Count the offset and timestamp too. They dominate a small record, and a million empty records can compress
             # to 100 bytes.
-            size += response.records.add(offset=position, append_time_ms=row.wall_ms, record=record).ByteSize()
+            fetched = response.records.add(offset=position, append_time_ms=row.wall_ms)
+            size += fetched.ByteSize() + len(varint(record_bytes)) + 1 + record_bytes
             number = len(response.records)
             if number > 1 and size > max_bytes:
                 del response.records[-1]
                 response.next_offset = position
                 return
+            fetched.record.CopyFrom(record)  # passing it to `add` would copy it twice
             if not number % PAUSE_EVERY and is_budget_exhausted():
                 await pause()
         if piece.end < header.count:
@@ -235,19 +238,25 @@ async def unpack(
             return
 
 
-def _records_with_offsets(row: BatchRow, piece: Piece, offset: int) -> Iterator[tuple[int, types_pb2.Record]]:
-    """Yield the records of a piece of a batch from `offset` on, with their offsets."""
+def _records_with_offsets(row: BatchRow, piece: Piece, offset: int) -> Iterator[tuple[int, types_pb2.Record, int]]:
+    """Yield the records of a piece of a batch from `offset` on, each with its offset and at least its size."""
     records = piece.record_set.records
+    # Asking a record for its size serialises it, which is quick for a small one, but copies a large one twice.
+    known_sizes = record_sizes(piece.raw) if len(piece.raw) >= LARGE_RECORD_BYTES * len(records) else []
+
+    def size_at(index: int) -> int:
+        return known_sizes[index] if index < len(known_sizes) else records[index].ByteSize()
+
     if not row.span:
         first = row.base_offset + piece.first
-        for position in range(max(offset, first), first + len(records)):
-            yield position, records[position - first]
+        for index in range(max(0, offset - first), len(records)):
+            yield first + index, records[index], size_at(index)
         return
-    for record in records:
+    for index, record in enumerate(records):
         position = row.base_offset + record.offset_delta
         record.ClearField("offset_delta")  # it is meaningless without the batch
         if position >= offset:
-            yield position, record
+            yield position, record, size_at(index)
 
 
 def validate_limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
