@@ -7,13 +7,14 @@ piece without records, which the reader reports and skips.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import decode_record_set
 from raftmq.core.records.compression import RAW_SIZE_MAX
 from raftmq.core.records.kafka_compression import inflate_in_chunks, is_too_large
+from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes
 from raftmq.errors import CorruptBatch
 from raftmq.v1 import types_pb2
 
@@ -33,6 +34,15 @@ class Piece(NamedTuple):
     """The serialised `record_set`."""
     error: str = ""
     """Why the records cannot be decoded. `record_set` is then empty."""
+
+    def large_record_sizes(self) -> Sequence[int]:
+        """Return the size of every record if they are large on average, and otherwise none.
+
+        Asking a record for its size serialises it, which is quick for a small one, but copies a large one twice.
+        """
+        count = len(self.record_set.records)
+        sizes = record_sizes(self.raw) if len(self.raw) >= LARGE_RECORD_BYTES * count else ()
+        return sizes if len(sizes) == count else ()
 
 
 def decode_in_one_piece(header: types_pb2.BatchHeader, payload: bytes, size_max: int = 0) -> Piece | None:

@@ -25,7 +25,7 @@ from raftmq.core.records.batch import (
     parse_stored_header_into,
 )
 from raftmq.core.records.batch_pieces import Piece
-from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes, varint
+from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import InvalidArgument, NoLeader, NotLeader, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
@@ -241,11 +241,10 @@ async def unpack(
 def _records_with_offsets(row: BatchRow, piece: Piece, offset: int) -> Iterator[tuple[int, types_pb2.Record, int]]:
     """Yield the records of a piece of a batch from `offset` on, each with its offset and at least its size."""
     records = piece.record_set.records
-    # Asking a record for its size serialises it, which is quick for a small one, but copies a large one twice.
-    known_sizes = record_sizes(piece.raw) if len(piece.raw) >= LARGE_RECORD_BYTES * len(records) else []
+    sizes = piece.large_record_sizes()
 
     def size_at(index: int) -> int:
-        return known_sizes[index] if index < len(known_sizes) else records[index].ByteSize()
+        return sizes[index] if sizes else records[index].ByteSize()
 
     if not row.span:
         first = row.base_offset + piece.first

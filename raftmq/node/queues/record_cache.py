@@ -20,7 +20,6 @@ from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, TIMESTAMP_MAX_
 from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.placeholders import LOST_ID
-from raftmq.core.records.protobuf_wire import LARGE_RECORD_BYTES, record_sizes
 from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange, RaftmqError
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.partition.stored_batches import decode_large_piece_at
@@ -432,8 +431,7 @@ def _decoded_piece(row: BatchRow, header: types_pb2.BatchHeader, piece: Piece) -
         return DecodedBatch(
             base, SparseRecords(records, record_offsets(header, records, 0), row.span), row.wall_ms, size
         )
-    sizes = record_sizes(piece.raw) if size >= LARGE_RECORD_BYTES * len(records) else ()
-    return DecodedBatch(base, records, row.wall_ms, size, sizes=sizes if len(sizes) == len(records) else ())
+    return DecodedBatch(base, records, row.wall_ms, size, sizes=piece.large_record_sizes())
 
 
 _WALL = struct.Struct(">Q")
