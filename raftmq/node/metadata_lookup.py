@@ -45,9 +45,11 @@ class MetadataLookup:
     def build_settings_context(self, group: GroupId) -> SettingsContext:
         controller = self._controller()
         image = controller.image
-        located = image.partition(group)
-        partitions = 1 if located is None else len(located[0].partitions)
-        return SettingsContext(partitions, image.cluster_version, controller.cluster_id)
+        if (located := image.partition(group)) is None:
+            return SettingsContext(1, image.cluster_version, controller.cluster_id)
+        topic, _ = located
+        is_limited = bool(topic.settings.depth)
+        return SettingsContext(len(topic.partitions), image.cluster_version, controller.cluster_id, is_limited)
 
     def queue_ids_of(self, group: GroupId) -> list[QueueId]:
         """Return the queue groups of the partition of Raft group `group`, as far as this node knows."""

@@ -259,7 +259,10 @@ class GroupLeader:
         deliverable or make room for new ones, or if a lease may expire meanwhile.
         """
         state = self.state
-        if state is None or may_acks_unblock_delivery(self.record.settings) or state.breaker_until:
+        if state is None or state.breaker_until:
+            return False
+        is_topic_limited = self.partition.settings_context().is_topic_limited
+        if may_acks_unblock_delivery(self.record.settings, is_topic_limited=is_topic_limited):
             return False
         leases = state.leases
         later = self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS

@@ -30,6 +30,8 @@ class SettingsContext(NamedTuple):
     """The version that all nodes support."""
     cluster_id: str = ""
     """The id of the cluster, which goes into the secrets of leases (see ``lease_secrets``)."""
+    is_topic_limited: bool = False
+    """Whether the topic has a backlog limit."""
 
     @property
     def rules(self) -> int:
@@ -39,9 +41,9 @@ class SettingsContext(NamedTuple):
         return WHOLE_LOG_RULES if self.cluster_version >= WHOLE_LOGS else DUE_RULES
 
 
-def may_acks_unblock_delivery(settings: GroupSettings) -> bool:
+def may_acks_unblock_delivery(settings: GroupSettings, *, is_topic_limited: bool) -> bool:
     """Return whether an acknowledgement may make other messages deliverable, or make room for new ones."""
-    return settings.ordered_by_key or settings.single_active_worker or bool(settings.depth)
+    return settings.ordered_by_key or settings.single_active_worker or bool(settings.depth) or is_topic_limited
 
 
 def settings_version(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:

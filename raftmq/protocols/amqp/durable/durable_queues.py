@@ -284,7 +284,10 @@ class Topic(Outbox[Item]):
     @property
     def may_delay_acks(self) -> bool:
         settings = self._queue_group_settings()
-        return settings is not None and not may_acks_unblock_delivery(settings)
+        topic = self._context.cluster.image.topics.get(self._name)
+        if settings is None or topic is None:
+            return False
+        return not may_acks_unblock_delivery(settings, is_topic_limited=bool(topic.settings.depth))
 
     def begin_acks(self, tokens: Sequence[bytes], done: Callable[[int | None], None]) -> bool:
         try:

@@ -313,6 +313,19 @@ def test_acknowledgement_shares_the_entry_of_the_next_lease_of_a_backlog(cluster
     cluster.run(scenario())
 
 
+def test_acknowledgement_does_not_wait_if_it_makes_room_in_a_limited_topic(cluster):
+    async def scenario():
+        _, far, _ = await declare(cluster)
+        async with cluster.grpc() as client, cluster.amqp(far) as publisher, cluster.amqp(far) as consumer:
+            await client.admin.alter_topic("jobs", max_depth_records=1, overflow="block")
+            await subscribe(publisher, consumer)
+            async with asyncio.timeout(1):
+                for _ in range(20):
+                    await pass_one(publisher, consumer)
+
+    cluster.run(scenario())
+
+
 async def collect(consumer, count):
     """Return the start of each body, whether it was redelivered, and after how many seconds it came."""
     loop = asyncio.get_running_loop()
