@@ -280,7 +280,7 @@ class PartitionReader:
         while True:
             if not batches and offset < _visible_end_offset(group, observation):
                 max_bytes = memory.affordable_bytes(max_bytes)
-                await memory.acquire(max(max_bytes, memory.size))
+                await memory.acquire(max(max_bytes, memory.size, group.extents.entry_bytes_at(offset)))
                 group = hold(group_id)
             await self._check_in_bounds(group, offset)
             part = await self._read(

@@ -523,6 +523,14 @@ class Extents:
             if extent.last_index >= index
         )
 
+    def entry_bytes_at(self, offset: Offset) -> int:
+        """Estimate the size of the entry that has the record at `offset`, or return 0 if no applied entry has it."""
+        position = bisect_right(self._extents, offset, key=_next_offset_of)
+        if position == len(self._extents):
+            return 0
+        extent = self._extents[position]
+        return extent.record_bytes // (extent.last_index + 1 - extent.first_index)
+
     def prepend_evicted_segments(self, manifest: Manifest, raft_start: LogIndex, log_start: Offset) -> bool:
         """Add the summaries of some evicted segments that are live and not covered yet, and return whether there were
         any. Once there are none, retention and depth limits count both tiers.
@@ -602,6 +610,7 @@ class Extents:
 
 
 _size_of = attrgetter("size")
+_next_offset_of = attrgetter("next_offset")
 _record_bytes_of = attrgetter("record_bytes")
 
 

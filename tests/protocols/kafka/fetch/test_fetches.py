@@ -314,6 +314,22 @@ def test_abandoned_fetch_read_releases_its_memory(
     cluster.run(scenario())
 
 
+def test_batch_beyond_the_fetch_size_is_reserved_before_it_is_read(cluster, monkeypatch):
+    async def scenario():
+        topic = await new_topic(cluster, 1)
+        local = cluster.sim.node_cores[0].local_partitions
+        slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 0})
+        read, reserved = local._read, []
+        monkeypatch.setattr(local, "_read", lambda *rest: reserved.append(local.budget.used_bytes) or read(*rest))
+        async with cluster.kafka(1) as client:
+            kafka = Connection(client.reader, client.writer)
+            await produce(kafka, topic, 0, LARGE)
+            assert count((await fetch(kafka, topic, {0: 0}, partition_max_bytes=100))[0]) == 1
+        assert reserved[0] >= len(LARGE)
+
+    cluster.run(scenario())
+
+
 def test_fetch_reads_above_the_concurrency_limit_are_deferred(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
