@@ -8,6 +8,7 @@ piece without records, which the reader reports and skips.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from raftmq.core.records import kafka_batch
@@ -73,6 +74,17 @@ def decode_large_batch(header: types_pb2.BatchHeader, payload: bytes, position: 
             first = end
     except CorruptBatch as error:
         yield _unreadable(first, header.count, error.message)
+
+
+def measure_kafka_batch(payload: bytes) -> int:
+    """Return the uncompressed size of a Kafka batch, or of its readable part, up to RAW_SIZE_MAX. Nothing is kept."""
+    size = 0
+    with suppress(CorruptBatch):
+        for chunk in inflate_in_chunks(*kafka_batch.compressed_records(payload)):
+            size += len(chunk)
+            if size >= RAW_SIZE_MAX:
+                return RAW_SIZE_MAX
+    return size
 
 
 def _decode_piece(header: types_pb2.BatchHeader, payload: bytes, first: int, end: int, body: bytes | None) -> Piece:

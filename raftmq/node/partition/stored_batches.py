@@ -6,15 +6,17 @@ import asyncio
 
 import structlog
 
-from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece, decode_large_batch
+from raftmq.core.records.batch_pieces import Piece, decode_in_one_piece, decode_large_batch, measure_kafka_batch
 from raftmq.core.records.compression import RAW_SIZE_MAX
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.scheduling.memory_budget import COPIES, Reservation
 from raftmq.v1 import types_pb2
 
 TRIAL_BYTES = 8 * 1024 * 1024
-"""Kafka's format does not say how large a batch will be. So this much is decompressed to find out, and a larger batch
-is taken to have the maximum size."""
+"""Kafka's format does not say how large a batch will be. So this much is decompressed to find out. A larger batch is
+taken to have the maximum size, or measured if there is no memory for that."""
+DECODING_COPIES = COPIES + 1
+"""Serialising the records takes a buffer besides."""
 
 _log = structlog.get_logger(__name__)
 
@@ -32,11 +34,13 @@ async def decode_piece_at(
         piece = decode_in_one_piece(header, row.payload, TRIAL_BYTES)
         size = RAW_SIZE_MAX if piece is None else len(piece.raw)
     held = memory.size
-    if not memory.try_resize(held + COPIES * size):
+    if not memory.try_resize(held + DECODING_COPIES * size):
         if not may_wait:
             return None
+        if piece is None and header.codec == types_pb2.CODEC_KAFKA:
+            size = await asyncio.to_thread(measure_kafka_batch, row.payload)
         piece = None
-        await memory.acquire(held + COPIES * size, is_resuming=True)  # the rows stay in memory meanwhile
+        await memory.acquire(held + DECODING_COPIES * size, is_resuming=True)  # the rows stay in memory meanwhile
     piece = piece or decode_in_one_piece(header, row.payload) or await decode_large_piece_at(row, header, offset)
     memory.resize(held + COPIES * len(piece.raw))
     return piece

@@ -58,7 +58,11 @@ READ_SHARE = 16
 TRANSACTIONS_SHARE = 16
 """Large transactions begin only within the capacity divided by this, because open ones cannot wait for memory."""
 BLOCKED_SHARE = 4
-"""Blocked messages leave their user's share, as long as they take less than the capacity divided by this."""
+"""The publishers of blocked queues are held back so that their messages take less than the capacity divided by this."""
+BLOCKED_AFTER_S = 1.0
+"""A message or a copy that is not stored after this time counts as blocked."""
+OVERDRAFT_WAIT_S = 5.0
+"""How long a large reservation waits at most for the node to have that much memory left."""
 STALL_CHECK_S = 1.0
 RETRY_S = 0.01
 """How often reservations that wait are checked. Memory is freed in too many places to be notified of it."""
@@ -79,7 +83,7 @@ class Purpose(StrEnum):
     COPIES = "copies"
     """The copies that the node makes of a message for its queues or topics, during one attempt to store them."""
     BLOCKED = "blocked"
-    """AMQP messages that wait for a full or unavailable queue, or for the memory to receive their remainder."""
+    """AMQP messages and copies that wait for a full or unavailable queue, or for memory to receive their remainder."""
     TRANSACTIONS = "transactions"
     """AMQP messages that wait for their commit."""
     READS = "reads"
@@ -124,6 +128,8 @@ class MemoryBudget:
         self._reserved_bytes_by_user: dict[tuple[str, Purpose], int] = {}
         self._reservations: dict[Reservation, None] = {}
         self._waiting_reservations: dict[tuple[str, Purpose], deque[_Waiter]] = {}
+        self._awaited_bytes = 0
+        """The largest reservation that is next in its line. New requests leave room for it."""
         self._next_stall_check_s = 0.0
 
     @property
@@ -144,6 +150,15 @@ class MemoryBudget:
     def blocked_bytes_left(self) -> int:
         return self.blocked_bytes_max - self.by_purpose[Purpose.BLOCKED]
 
+    @property
+    def may_block(self) -> bool:
+        """Whether another blocked message may leave its user's share.
+
+        A queue turns out to be stuck only when it has a message, so many stuck queues can exceed `blocked_bytes_max`.
+        They may take up to half of what may be in flight. After that, their users' publishers have to wait.
+        """
+        return self.blocked_bytes_left > 0 or self.by_purpose[Purpose.BLOCKED] < self.allowed_bytes // 2
+
     def observe(self, resident: int) -> None:
         """Record the process's resident size in bytes."""
         self.resident = resident
@@ -158,9 +173,9 @@ class MemoryBudget:
     @property
     def is_tight(self) -> bool:
         """Whether the node is low on memory: the process uses over three quarters of its capacity, not counting what is
-        in flight.
+        in flight, or a large reservation waits because it does not fit.
         """
-        return self._baseline_bytes > self.capacity * 3 // 4
+        return self._baseline_bytes > self.capacity * 3 // 4 or self._is_overdraft(self._awaited_bytes)
 
     def take(self, size: int, purpose: Purpose = Purpose.REQUESTS) -> None:
         """Count `size` more bytes as in flight. The caller must release them later with ``release``."""
@@ -182,7 +197,7 @@ class MemoryBudget:
     def request_bytes_max(self) -> int:
         """How much may be in flight when a request is admitted, apart from unread responses and blocked messages."""
         unfinished = self.by_purpose[Purpose.RESPONSES] + self.by_purpose[Purpose.BLOCKED]
-        left = self.allowed_bytes - unfinished - self.capacity // MARGIN_SHARE
+        left = self.allowed_bytes - unfinished - self._awaited_bytes - self.capacity // MARGIN_SHARE
         return max(min(left, self.capacity // 2), self.capacity // LEAST_SHARE)
 
     def has_room(self, size: int, *, is_admitted: bool = False) -> bool:
@@ -265,12 +280,15 @@ class MemoryBudget:
     def _headroom(self, key: tuple[str, Purpose]) -> int:
         return self._reservable_bytes(key[1]) - self._reserved_bytes_by_user.get(key, 0)
 
-    def _may_grow(self, key: tuple[str, Purpose], size: int) -> bool:
+    def _may_grow(self, key: tuple[str, Purpose], size: int, waited_s: float = 0.0) -> bool:
         """Return whether a user's reservations for a purpose may grow by `size` bytes.
 
-        The first for a purpose always may, so that work which holds memory for one purpose and needs some for another
-        can finish. One that is larger than all free memory may when little else is reserved.
+        The first for a purpose may, so that work which holds memory for one purpose and needs some for another can
+        finish. One that is larger than all free memory may when little else is reserved. But if either would take the
+        node beyond its capacity, it first waits a while for requests to end and caches to shrink.
         """
+        if waited_s < OVERDRAFT_WAIT_S and self._is_overdraft(size):
+            return False
         reserved = self.by_purpose[key[1]]
         fits = size <= self._reservable_bytes(key[1]) or reserved < self.allowed_bytes // 4
         if not reserved or (fits and self._headroom(key) > 0):
@@ -279,6 +297,12 @@ class MemoryBudget:
             self._may_use_reserve(key[0], size)
             and self.used_bytes + size <= self.allowed_bytes + self.capacity // LEAST_SHARE // 2
         )
+
+    def _is_overdraft(self, size: int) -> bool:
+        """Return whether `size` is large and does not fit, by the count or by the measurement, which falls later."""
+        if size <= self.capacity // LEAST_SHARE:
+            return False
+        return self.used_bytes + size > self.allowed_bytes or self.resident + size > self.capacity
 
     def _enqueue(self, reservation: Reservation, size: int, *, is_first: bool) -> asyncio.Future[None]:
         loop = asyncio.get_running_loop()
@@ -291,19 +315,26 @@ class MemoryBudget:
 
     def _grant_waiting_reservations(self) -> None:
         """Serve each user's waiting reservations in order, beginning with the user that holds least."""
+        loop = asyncio.get_running_loop()
+        self._awaited_bytes = 0
         for key in sorted(self._waiting_reservations, key=lambda key: self._reserved_bytes_by_user.get(key, 0)):
             waiters = self._waiting_reservations[key]
-            while waiters and (waiters[0].granted.done() or self._may_grow(key, waiters[0].size)):
-                reservation, size, granted, _ = waiters.popleft()
+            while waiters:
+                reservation, size, granted, since_s = waiters[0]
                 if not granted.done():
+                    if not self._may_grow(key, size, loop.time() - since_s):
+                        self._awaited_bytes = max(self._awaited_bytes, size)
+                        break
                     assert not reservation.size, "a reservation has grown while it was waiting"
                     reservation.resize(size)
                     granted.set_result(None)
+                waiters.popleft()
             if not waiters:
                 del self._waiting_reservations[key]
         if self._waiting_reservations:
-            loop = asyncio.get_running_loop()
             loop.call_later(RETRY_S, self._grant_waiting_reservations)
+            if self._is_overdraft(self._awaited_bytes):
+                self.measure()
             if loop.time() >= self._next_stall_check_s:
                 self._next_stall_check_s = loop.time() + STALL_CHECK_S
                 self._close_stalled_connections()
@@ -423,12 +454,13 @@ class CopyReservation:
     """An asynchronous context manager within which a message of `size` bytes is copied for one topic, and stored.
 
     Whatever fans a message out makes each copy in such a block, so the copies are made as fast as memory allows. Leave
-    the block before waiting for a retry.
+    the block before waiting for a retry. A copy that its topic keeps waiting counts as blocked, and lets others pass.
     """
 
-    __slots__ = ("_memory", "_size")
+    __slots__ = ("_budget", "_memory", "_size", "_timer")
 
     def __init__(self, budget: MemoryBudget, size: int) -> None:
+        self._budget = budget
         self._memory = Reservation(budget, Purpose.COPIES) if size > UNCOUNTED_BYTES else None
         self._size = COPIES * size
 
@@ -439,7 +471,15 @@ class CopyReservation:
             except asyncio.CancelledError:
                 self._memory.release()  # it may have been granted just before
                 raise
+            self._timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._block, self._memory)
+
+    def _block(self, memory: Reservation) -> None:
+        if self._budget.may_block:
+            self._memory = Reservation(self._budget, Purpose.BLOCKED, memory._flow)
+            self._memory.resize(self._size)
+            memory.release()
 
     async def __aexit__(self, *_: object) -> None:
         if self._memory is not None:
+            self._timer.cancel()
             self._memory.release()

@@ -1,12 +1,21 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from pathlib import Path
 
 import pytest
 
-from raftmq.node.scheduling import memory_watch
-from raftmq.node.scheduling.memory_budget import SMALL_BYTES, MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling import memory_budget, memory_watch
+from raftmq.node.scheduling.memory_budget import (
+    COPIES,
+    RETRY_S,
+    SMALL_BYTES,
+    CopyReservation,
+    MemoryBudget,
+    Purpose,
+    Reservation,
+)
 from raftmq.node.scheduling.memory_watch import MemoryWatch, system_memory_limit
 from raftmq.node.scheduling.scheduler import Flow, Scheduler
 
@@ -55,10 +64,39 @@ def test_each_connection_always_gets_one_small_memory_reservation() -> None:
     assert not Reservation(budget, Purpose.RESPONSES, flow).try_resize(1)
 
 
-def test_reservation_larger_than_the_memory_budget_is_admitted_alone() -> None:
+async def test_reservation_larger_than_the_memory_budget_is_admitted_alone_after_a_wait(monkeypatch) -> None:
+    monkeypatch.setattr(memory_budget, "OVERDRAFT_WAIT_S", 2 * RETRY_S)
     budget = unlimited()
-    assert reservation(budget, "ann").try_resize(CAPACITY)
+    memory = reservation(budget, "ann")
+    assert not memory.try_resize(CAPACITY)
+    await memory.acquire(CAPACITY)
     assert not reservation(budget, "bob").try_resize(MB)
+
+
+async def test_large_reservation_waits_until_the_node_has_the_memory_and_requests_leave_it_room(monkeypatch) -> None:
+    monkeypatch.setattr(memory_budget, "OVERDRAFT_WAIT_S", inf)
+    budget = unlimited()
+    budget.take(200 * MB)
+    budget.observe(400 * MB)
+    assert budget.has_room(8 * MB)
+    waiting = asyncio.create_task(reservation(budget, "ann").acquire(150 * MB))
+    await asyncio.sleep(3 * RETRY_S)
+    assert not budget.has_room(8 * MB)
+    assert budget.is_tight
+    budget.release(200 * MB)
+    await asyncio.sleep(3 * RETRY_S)
+    assert not waiting.done()  # The process still has that memory.
+    budget.observe(200 * MB)
+    await waiting
+    assert not budget.is_tight
+
+
+async def test_copy_that_its_topic_keeps_waiting_lets_other_copies_pass(monkeypatch) -> None:
+    monkeypatch.setattr(memory_budget, "BLOCKED_AFTER_S", RETRY_S)
+    budget = unlimited()
+    async with CopyReservation(budget, 50 * MB), CopyReservation(budget, MB):
+        assert budget.by_purpose[Purpose.BLOCKED] == COPIES * 50 * MB
+    assert budget.used_bytes == 0
 
 
 async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skipped() -> None:

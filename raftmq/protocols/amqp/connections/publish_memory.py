@@ -128,7 +128,7 @@ class PublishMemory:
 
     def try_block(self, size: int) -> bool:
         """Count a message in flight as blocked, and return True, unless blocked messages have used up their memory."""
-        if self._budget.blocked_bytes_left <= 0:
+        if not self._budget.may_block:
             return False
         self._move_to_blocked(size)
         self.shrink()

@@ -20,13 +20,13 @@ from contextlib import suppress
 from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.client_context import redact_group_name
 from raftmq.node.net.interceptor import drop_tracebacks
+from raftmq.node.scheduling.memory_budget import BLOCKED_AFTER_S
 from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, OperationCounter
 
 BATCH_MAX = 5_000
 BATCH_BYTES = 1024 * 1024
 """The size limit of a batch. A single message may exceed it."""
-BLOCKED_AFTER_S = 1.0
 OUTBOX_SHARE = 16
 """An outbox is full when it holds what is left for blocked messages, divided by this."""
 
