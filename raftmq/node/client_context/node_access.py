@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from raftmq.common.auth.principals import NODE
-from raftmq.common.ids import GroupId
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.metadata.share_groups import ShareGroupSet
 from raftmq.node.broker.dispatch.cut_off_watch import LOST_AFTER_TIMEOUTS
@@ -73,6 +73,12 @@ class NodeAccess:
     @property
     def has_access_checks(self) -> bool:
         return self._dispatcher.has_access_checks
+
+    @property
+    def is_out_of_touch(self) -> bool:
+        """Whether this node has lost the controller's majority and leads nothing, so it may miss new leaders."""
+        replicas = self._view.replicas
+        return self._dispatcher.has_lost_quorum(CONTROLLER_GROUP) and not any(map(replicas.leads, replicas.groups))
 
     @property
     def restored_ms(self) -> int:

@@ -10,10 +10,12 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.errors import NoLeader
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.network import CutMode
 from raftmq.v1 import broker_pb2
 from tests.protocols.sqs.speaker import Refused
+from tests.support.kafka.connection import Connection
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
 pytestmark = pytest.mark.extended
@@ -129,3 +131,18 @@ async def time_until_rejection(cluster: FrontEndCluster) -> float:
 def test_a_node_that_has_lost_the_quorum_rejects_calls_at_once():
     with default_cluster(seed=1) as cluster:
         assert cluster.run(time_until_rejection(cluster)) < 0.1
+
+
+def test_a_node_that_has_lost_the_quorum_lists_only_the_other_kafka_brokers():
+    async def scenario():
+        async with cluster.grpc() as grpc:
+            await grpc.admin.create_topic("orders", partitions=1)
+        await asyncio.sleep(5)
+        isolated = isolate_leader(cluster, CutMode.DROP)
+        await asyncio.sleep(ACCEPTS_S)
+        async with cluster.kafka(isolated) as kafka:
+            metadata = await Connection(kafka.reader, kafka.writer).call(ApiKey.METADATA, topics=[{"name": "orders"}])
+        assert {broker.node_id for broker in metadata.brokers} == set(NODES) - {isolated}
+
+    with default_cluster(seed=1) as cluster:
+        cluster.run(scenario())

@@ -64,6 +64,8 @@ class TopicHandlers:
         )
         by_name = {topic.name: topic for topic in cluster_metadata.topics if not topic.internal}
         brokers = brokers_of(cluster_metadata, self._address_of)
+        if session.node.is_out_of_touch:  # A client keeps asking the same broker for as long as that is listed.
+            brokers = [broker for broker in brokers if broker["node_id"] != session.node.cluster.node_id] or brokers
         reached = {broker["node_id"] for broker in brokers}
 
         def describe_topic(topic: broker_pb2.TopicInfo) -> Response:
