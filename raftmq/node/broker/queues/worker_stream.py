@@ -68,12 +68,14 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     await worker.check()
     pulling = asyncio.create_task(worker.receive_while_credit_lasts(), name="queue-work")
     pulling.add_done_callback(stream.end_if_failed)
+    dispatcher.readers.note_reader_joined(first.subscription.topic)  # also while it has no credit
     try:
         await stream.await_unless_ended(worker.read(requests))
     except asyncio.CancelledError:
         worker.cancel_waiting_publishes()
         raise
     finally:
+        dispatcher.readers.note_reader_left(first.subscription.topic)
         pulling.cancel()
         try:  # a cancellation may arrive during either wait
             await asyncio.wait({pulling})

@@ -37,6 +37,9 @@ class HeldLeases:
         self._leases: dict[_Lease, None] = {}
         self._task: asyncio.Task[None] | None = None
 
+    def __len__(self) -> int:
+        return len(self._leases)
+
     def add(self, messages: Sequence[Message], *, is_loaded: bool) -> None:
         """Hold the messages of one lease."""
         # On a loaded node, an acknowledgement waits for up to a round, and should not make its lease need an extension.

@@ -27,7 +27,7 @@ from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import WorkClass
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.queues.batching_wait import GATHER_S, BatchingWait
-from raftmq.protocols.amqp.queues.consumer_selection import Demand, QueueConsumer
+from raftmq.protocols.amqp.queues.consumer_selection import Demand, QueueConsumer, SingleActiveConsumer
 from raftmq.protocols.amqp.queues.delayed_acks import ACK_INTERVAL_S, LOADED_ACK_INTERVAL_S
 from raftmq.protocols.amqp.queues.held_leases import HeldLeases
 from raftmq.protocols.amqp.queues.lease_source import LeaseSource, LeaseWorker, ReceiveResult
@@ -43,6 +43,8 @@ AHEAD_MIN = 100
 WAIT_MS = 10_000
 SURPLUS_S = 0.2
 """The longest time that a leased message waits here for a consumer with credit."""
+KEEP_PLACE_S = 2.0
+"""A source gives the place of a single active consumer away if its node is silent, and holds no lease, for 5 s."""
 DEAD_LETTER_WAIT_S = 1.0
 
 _body_of = attrgetter("body")
@@ -101,6 +103,7 @@ class LeasedQueue(Queue):
         self._flow = self._context.flow()
         self._prefetch_memory.release()
         self._prefetch_memory = Reservation(self._context.node.budget, Purpose.RESPONSES, self._flow)
+        self._context.node.readers.note_reader_joined(self.key)  # also while it has no credit, and asks for nothing
         super().add(consumer)
 
     def deliver_ready(self) -> None:
@@ -149,11 +152,26 @@ class LeasedQueue(Queue):
             self._release_prefetched()
 
     async def _wait_for_credit(self) -> None:
-        try:
-            async with asyncio.timeout_at(self._last_receive_s + SURPLUS_S if self._prefetched else None):
-                await self._receive_wakeup.wait()
-        except TimeoutError:
-            self._release_prefetched()
+        """Wait until the consumers have changed, or until it is time to return what they could not take.
+
+        A single active consumer can be out of credit without holding a message of this queue. To keep its place, the
+        node then asks for one now and then.
+        """
+        if self._prefetched:
+            if not await self._is_woken_by(self._last_receive_s + SURPLUS_S):
+                self._release_prefetched()
+        elif isinstance(self.consumers, SingleActiveConsumer):
+            is_woken = await self._is_woken_by(asyncio.get_running_loop().time() + KEEP_PLACE_S)
+            if not is_woken and not self._leases:
+                await self._receive(1)
+        else:
+            await self._receive_wakeup.wait()
+
+    async def _is_woken_by(self, until_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                return await self._receive_wakeup.wait()
+        return False
 
     async def _receive(self, credit: int) -> None:
         if not self._worker.has_credit:  # The request may lead to an entry, which they can share.
@@ -208,6 +226,7 @@ class LeasedQueue(Queue):
 
     def remove(self, consumer: QueueConsumer) -> None:
         super().remove(consumer)
+        self._context.node.readers.note_reader_left(self.key)
         if not self.consumers and not self.is_gone:
             self._leave_task = self._leave_task or self._spawn_releasing(self._leave())
         self._settlements.send_all()

@@ -321,3 +321,13 @@ async def test_worker_stream_logs_no_asyncio_error_if_sending_a_publish_result_f
     await open_streams(nodes[0], 0)
     gc.collect()
     assert asyncio_errors == []
+
+
+async def test_stream_without_credit_counts_as_a_reader_of_its_topic(nodes):
+    call = await opened(nodes[0])
+    await call.write(ack(1))
+    await result(call)
+    assert "orders" in nodes[0].calls.readers.present
+    await call.done_writing()
+    await open_streams(nodes[0], 0)
+    assert not nodes[0].calls.readers.present
