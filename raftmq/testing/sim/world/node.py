@@ -231,6 +231,9 @@ class SimNode:
         index = row.raft_start + entry % (self.durable.last[row.generation] - row.raft_start + 1)
         if self.store.has_failed:
             return False
+        with self.store.bypassing_faults():
+            if any(written.group == row.group and written.raft_start > index for written in self.store.replicas()):
+                return False  # A trim that is not synced yet has removed the entry.
         content = self.peek(row.generation, LogIndex(index)).row
         self._kill_and_record_data_loss((row.group,))
         segments = self.logs.catalog.get(row.generation)
