@@ -16,9 +16,11 @@ pytestmark = pytest.mark.extended
 
 SEEDS = 40
 FIRST = 1_000
+RARE = (926, 1_410)
+"""These damage an entry just after its trim, and restore compacted records just after they were given up."""
 
 
-@pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+@pytest.mark.parametrize("seed", [*range(FIRST, FIRST + SEEDS), *RARE])
 def test_simulated_cluster_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed)
     assert result.passed, result.describe_failure()

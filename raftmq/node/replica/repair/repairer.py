@@ -161,9 +161,18 @@ class Repairer:
         for file in self._iterate_damaged_files(
             request.group, max
         ):  # The entries of each file prove those before them.
-            restored += await self._attempt_file_repair(file, offered=offered)
+            if not self._is_compacted_elsewhere(file):
+                restored += await self._attempt_file_repair(file, offered=offered)
         await wait_until_durable(self._replicas)
         return repair_pb2.OfferCopiesResponse(offsets=restored)
+
+    def _is_compacted_elsewhere(self, file: DamagedFile) -> bool:
+        """Return whether a running replica waits to be rebuilt from one that has compacted the entries of `file`.
+
+        That one may have given them up. Restoring them here would then leave the replicas with different values.
+        """
+        replica = self._damage.holder(file)
+        return file.needs_rebuild and replica is not None and not replica.status.is_halted
 
     def _iterate_damaged_files(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
         """Yield each damaged file of a group once, including those into which an attempt splits one meanwhile."""

@@ -17,8 +17,8 @@ class NewestOfEachKey(Invariant):
 
     A reader receives committed records in order and at their offsets, and misses only records that a later record with
     the same key had replaced by then. An aborted record replaces nothing. Every acknowledged record is in the log, and
-    a table holds the latest value per key. Exception: a tombstone is removed once it is older than the topic's
-    tombstone retention.
+    a table holds the latest value per key. Exceptions: a tombstone is removed once it is older than the topic's
+    tombstone retention, and a record may be missing if every replica had lost it and the operator has given it up.
     """
 
     name = "K1 newest of each key"
@@ -39,10 +39,10 @@ class NewestOfEachKey(Invariant):
             oracle.counts["records that compaction had removed before a read"] += self._check_read_against_log(
                 read, log, history
             )
-        newest = {record.key: record.value for record in log}
-        wanted = {key: value for key, value in newest.items() if value is not None}
+        wanted = _latest_values(log, history)
         self.require(
-            oracle.table == wanted, f"the table holds {oracle.table}, but the log's latest values are {wanted}"
+            all(oracle.table.get(key) in wanted.get(key, ()) for key in {*oracle.table, *wanted}),
+            f"the table holds {oracle.table}, but the log's latest values are {wanted}",
         )
 
     def _check_read_against_log(self, read: KeyedRead, log: list[KeyedRecord], history: CommittedLog) -> int:
@@ -50,7 +50,7 @@ class NewestOfEachKey(Invariant):
         within = [record for record in log if read.first <= record.offset < read.end]
         given = set(read.records)
         self.require(list(read.records) == [record for record in within if record in given], f"{read}, of {within}")
-        missed = [record for record in within if record not in given]
+        missed = [record for record in within if record not in given and not history.is_given_up(record.offset)]
         if not missed:
             return 0
         last = history.entry(LogIndex(read.committed))
@@ -63,3 +63,12 @@ class NewestOfEachKey(Invariant):
                 f"{read} lacks {record}, which is the newest of its key, and {age_ms} ms old",
             )
         return len(missed)
+
+
+def _latest_values(log: list[KeyedRecord], history: CommittedLog) -> dict[bytes, set[bytes | None]]:
+    """Return what a table may hold for each key. That is a single value, unless later records were given up."""
+    latest: dict[bytes, set[bytes | None]] = {}
+    for record in log:
+        earlier = latest.get(record.key, {None}) if history.is_given_up(record.offset) else set()
+        latest[record.key] = earlier | {record.value}
+    return latest
