@@ -83,6 +83,8 @@ async def test_kafka_metadata_request_waits_for_an_unfenced_broker_instead_of_re
     answers = [broker_pb2.GetMetadataResponse(nodes=nodes) for nodes in ([], [fenced], [fenced], [served])]
 
     class Starting:
+        node = SimpleNamespace(is_out_of_touch=False)
+
         async def call(self, _method: AnyMethod, _request: Any) -> Any:
             return answers.pop(0)
 
