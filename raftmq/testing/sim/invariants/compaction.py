@@ -39,6 +39,7 @@ class NewestOfEachKey(Invariant):
             oracle.counts["records that compaction had removed before a read"] += self._check_read_against_log(
                 read, log, history
             )
+        self.require(None not in oracle.table.values(), f"the table holds a deleted key: {oracle.table}")
         wanted = _latest_values(log, history)
         self.require(
             all(oracle.table.get(key) in wanted.get(key, ()) for key in {*oracle.table, *wanted}),
